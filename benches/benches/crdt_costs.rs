@@ -103,7 +103,7 @@ fn line(what: &str, kind: ValueKind, vnode: &mut Vnode, next: &Write) {
         record.merge(&Record::decode(&sent).unwrap());
         record.encode()
     });
-    let digest = time(|| Record::digest_of(&stored, 0));
+    let digest = time(|| Record::decode_digest(&stored, 0));
     let show = time(|| {
         let record = Record::decode(&stored).unwrap();
         let shown = kind.rules().show(&record, 0).unwrap();
@@ -160,8 +160,8 @@ fn main() {
             turn: 0,
         };
         let id = |i: u64| match sort {
-            "random ids" => OpId::of(&i.to_string()),
-            _ => OpId::of(&format!("1c5c4b12-7b1c-4def-8123-{i:012x}")),
+            "random ids" => OpId::parse(&i.to_string()),
+            _ => OpId::parse(&format!("1c5c4b12-7b1c-4def-8123-{i:012x}")),
         };
         let increment = |i| write(Operation::Increment(1), Some(id(i).unwrap()));
         for i in 0..size {

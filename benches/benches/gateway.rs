@@ -44,7 +44,7 @@ impl Backend for FixedBackend {
     }
 
     fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
-        let credential = self.0.holder_of_token(token, 0)?;
+        let credential = self.0.find_token_credential(token, 0)?;
         Ok(Arc::new(credential.clone()))
     }
 }

@@ -6,11 +6,11 @@
 
 fn main() {
     for nodes in [10, 100, 1_000] {
-        let [idle, loaded] = quorate_sim::steady_costs(nodes);
+        let [idle, loaded] = quorate_sim::measure_steady_load(nodes);
         println!("{nodes} nodes: idle {idle:.2?}, with puts {loaded:.2?}");
     }
     for seed in 0..3 {
-        let (stages, violations) = quorate_sim::grow(seed);
+        let (stages, violations) = quorate_sim::measure_growth(seed);
         for stage in stages {
             let took = stage.took.as_secs_f64();
             let megabytes = stage.bytes as f64 / 1e6;

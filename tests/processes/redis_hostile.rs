@@ -239,7 +239,7 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
                 };
                 let quic = runtime.block_on(Client::connect(config.clone())).unwrap();
                 let response = runtime.block_on(quic.call(request, None)).unwrap();
-                let Ok(KeyResponse::Replies(replies)) = response.of_key() else {
+                let Ok(KeyResponse::Replies(replies)) = response.into_key_response() else {
                     panic!("{name} has no replies");
                 };
                 assert!(replies.len() <= 24 << 20, "{name}: {}", replies.len());

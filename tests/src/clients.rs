@@ -342,8 +342,10 @@ impl<'a> Client<'a> {
 
     fn keep(&mut self, op: &Operation, received: Option<(StatusCode, Option<String>)>) {
         match (&mut self.session, received) {
-            (Some(session), Some((StatusCode::SERVICE_UNAVAILABLE, _))) => session.was_rejected(),
-            (Some(session), Some((_, Some(token)))) => session.took(op, token, None),
+            (Some(session), Some((StatusCode::SERVICE_UNAVAILABLE, _))) => {
+                session.record_rejection();
+            }
+            (Some(session), Some((_, Some(token)))) => session.record_response(op, token, None),
             _ => {}
         }
     }

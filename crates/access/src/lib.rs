@@ -19,7 +19,7 @@
 //! };
 //! let token = table.add_token("shop", grant, 0, None, [7; 32]).unwrap();
 //!
-//! let shop = table.holder_of_token(&token, 0).unwrap();
+//! let shop = table.find_token_credential(&token, 0).unwrap();
 //! assert!(shop.check(&Request::Describe).is_ok());
 //! assert!(shop.check(&Request::Status).is_err());
 //! ```

@@ -44,7 +44,7 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
                 Role::Metrics,
             ])];
         }
-        // A reservation delays other clients' writes.
+        // A read that takes a reservation delays other clients' writes, so it needs the write role.
         Request::Get(get) if get.options.reservation.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
@@ -56,7 +56,7 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
             &[Role::Read, Role::Write, Role::Buckets]
         }
         Request::Bucket(_) => &[Role::Buckets],
-        // Operators need the list to show and alter keyspaces.
+        // Operators need the bucket list to show and alter keyspaces.
         Request::Buckets => {
             return vec![RequiredPermission {
                 roles: &[Role::Buckets, Role::Operator],

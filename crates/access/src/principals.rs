@@ -5,8 +5,10 @@ use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, RESERVED_PREFIX, Rej
 use crate::role::Role;
 use crate::table::Credential;
 
-/// Size limits for a principal asserted by a gateway. Its name appears in logs and status output.
+/// The maximum name length of a principal asserted by a gateway. The name appears in logs and
+/// status output.
 const NAME_BYTES_MAX: usize = 255;
+/// The maximum number of bucket patterns of a principal asserted by a gateway.
 const PATTERNS_MAX: usize = 4096;
 
 impl Credential {
@@ -108,7 +110,7 @@ mod tests {
             }],
             ..Header::default()
         };
-        let hop = table.holder_of_token(&token, 1).unwrap();
+        let hop = table.find_token_credential(&token, 1).unwrap();
         hop.authorize(&mut header, &Request::Describe)?;
         Ok(header)
     }
@@ -122,7 +124,7 @@ mod tests {
             };
             let mut table = AccessTable::default();
             table.add_certificate("hop", grant, 1).unwrap();
-            let hop = table.holder_of_certificate("hop", 1).unwrap();
+            let hop = table.find_certificate_credential("hop", 1).unwrap();
             assert_eq!(hop.is_exempt_from_rates(), is_exempt);
             let mut header = Header {
                 is_admin: true,

@@ -172,7 +172,7 @@ impl fmt::Display for AuthError {
 /// [`AccessTable::merge`] combines them. A revocation in one of them is never lost.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessTable {
-    /// Keyed by token hash or certificate name.
+    /// The credentials, keyed by token hash or certificate name.
     credentials: BTreeMap<String, Arc<Credential>>,
     /// Entries that this release cannot decode, such as those with a role from a later release.
     /// They grant nothing, but are preserved.
@@ -232,7 +232,7 @@ impl AccessTable {
             let revoked_s = ours.revoked_s.into_iter().chain(theirs.revoked_s).min();
             // If two operators have issued a certificate with this name, every node must choose the
             // same entry.
-            if (theirs.created_s, theirs.encoded()) > (ours.created_s, ours.encoded()) {
+            if (theirs.created_s, theirs.to_json()) > (ours.created_s, ours.to_json()) {
                 *ours = theirs;
             }
             Arc::make_mut(ours).revoked_s = revoked_s;
@@ -266,7 +266,7 @@ impl AccessTable {
     ) -> Result<String, String> {
         let token = format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random));
         let kind = CredentialKind::Token;
-        self.add(hash(&token), name, kind, grant, now_s, expires_s)?;
+        self.add(hash_token(&token), name, kind, grant, now_s, expires_s)?;
         Ok(token)
     }
 
@@ -400,7 +400,7 @@ impl AccessTable {
         self.revoke_kind(name, None, now_s)
     }
 
-    /// Like [`AccessTable::revoke`], but only for one kind, if given.
+    /// Like [`AccessTable::revoke`], but if `kind` is given, revokes only credentials of that kind.
     pub fn revoke_kind(&mut self, name: &str, kind: Option<&CredentialKind>, now_s: u64) -> usize {
         let mut revoked = 0;
         for credential in self.credentials.values_mut() {
@@ -415,7 +415,7 @@ impl AccessTable {
 
     /// Builds a revocation list that covers all credentials with this name.
     #[must_use]
-    pub fn revocations_of(&self, name: &str) -> Revocations {
+    pub fn build_revocation_list(&self, name: &str) -> Revocations {
         let mut revoked = Revocations::default();
         for (key, credential) in self
             .credentials
@@ -442,17 +442,17 @@ impl AccessTable {
         }
     }
 
-    /// Like [`AccessTable::holder_of_token`], but also checks the node's revocation list.
+    /// Like [`AccessTable::find_token_credential`], but also checks the node's revocation list.
     ///
     /// # Errors
-    /// As [`AccessTable::holder_of_token`].
+    /// As [`AccessTable::find_token_credential`].
     pub fn authenticate(
         &self,
         token: &str,
         revoked: &Revocations,
         now_s: u64,
     ) -> Result<&Arc<Credential>, AuthError> {
-        let key = hash(token);
+        let key = hash_token(token);
         let found = self.find(&key, CredentialKind::Token, now_s)?;
         if revoked.tokens().contains(&key) {
             return Err(AuthError::Revoked(found.name.clone(), 0));
@@ -464,16 +464,16 @@ impl AccessTable {
     ///
     /// # Errors
     /// [`AuthError`] if there is none, or if it is not valid now.
-    pub fn holder_of_token(&self, token: &str, now_s: u64) -> Result<&Credential, AuthError> {
-        self.find(&hash(token), CredentialKind::Token, now_s)
+    pub fn find_token_credential(&self, token: &str, now_s: u64) -> Result<&Credential, AuthError> {
+        self.find(&hash_token(token), CredentialKind::Token, now_s)
             .map(Arc::as_ref)
     }
 
     /// The credential of the client certificate with this name.
     ///
     /// # Errors
-    /// As [`AccessTable::holder_of_token`].
-    pub fn holder_of_certificate(
+    /// As [`AccessTable::find_token_credential`].
+    pub fn find_certificate_credential(
         &self,
         name: &str,
         now_s: u64,
@@ -503,14 +503,14 @@ const RETENTION_S: u64 = 30 * 86_400;
 const YEAR_9999_S: u64 = 253_402_300_799;
 
 impl Credential {
-    fn encoded(&self) -> String {
+    fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 }
 
 /// The hash under which a token is stored. A token has 256 random bits, so no one can guess it from
 /// its hash, and a fast hash function is sufficient.
-fn hash(token: &str) -> String {
+fn hash_token(token: &str) -> String {
     blake3::hash(token.as_bytes()).to_hex().to_string()
 }
 
@@ -529,11 +529,11 @@ mod tests {
     }
 
     fn put(bucket: &str) -> Request {
-        write_to(&[bucket])
+        write_request(&[bucket])
     }
 
-    /// A write of one key in each bucket.
-    fn write_to(buckets: &[&str]) -> Request {
+    /// Builds a request that writes one key in each bucket.
+    fn write_request(buckets: &[&str]) -> Request {
         Request::Write(Write {
             keys: buckets
                 .iter()
@@ -553,11 +553,24 @@ mod tests {
         let secret = token.strip_prefix(TOKEN_PREFIX).unwrap();
         assert!(!stored.contains(secret), "{stored}");
         let table = AccessTable::decode(stored.as_bytes()).unwrap();
-        assert_eq!(table.holder_of_token(&token, 5).unwrap().name, "shop");
-        for wrong in ["", "shop", &token[1..], &format!("{token}A"), &hash(&token)] {
-            assert_eq!(table.holder_of_token(wrong, 5), Err(AuthError::Unknown));
+        assert_eq!(table.find_token_credential(&token, 5).unwrap().name, "shop");
+        for wrong in [
+            "",
+            "shop",
+            &token[1..],
+            &format!("{token}A"),
+            &hash_token(&token),
+        ] {
+            assert_eq!(
+                table.find_token_credential(wrong, 5),
+                Err(AuthError::Unknown)
+            );
         }
-        assert!(table.holder_of_certificate(&hash(&token), 5).is_err());
+        assert!(
+            table
+                .find_certificate_credential(&hash_token(&token), 5)
+                .is_err()
+        );
     }
 
     #[test]
@@ -569,23 +582,23 @@ mod tests {
         let a = add("a", Some(20), 1).unwrap();
         let b = add("b", None, 2).unwrap();
         assert!(add("b", None, 3).unwrap_err().contains("already"));
-        assert!(table.holder_of_token(&a, 20).is_ok());
-        let expired = table.holder_of_token(&a, 21).unwrap_err();
+        assert!(table.find_token_credential(&a, 20).is_ok());
+        let expired = table.find_token_credential(&a, 21).unwrap_err();
         assert_eq!(expired, AuthError::Expired("a".to_owned(), 20));
         assert_eq!(expired.to_string(), "'a' expired at 1970-01-01T00:00:20Z");
         let other_kind = Some(&CredentialKind::Certificate);
         assert_eq!(table.revoke_kind("b", other_kind, 30), 0);
         assert_eq!((table.revoke("b", 30), table.revoke("b", 30)), (1, 0));
         assert!(matches!(
-            table.holder_of_token(&b, 30),
+            table.find_token_credential(&b, 30),
             Err(AuthError::Revoked(..))
         ));
         // The name is free again, but the old token stays revoked.
         let c = table
             .add_token("b", grant(Role::Read), 40, None, [4; 32])
             .unwrap();
-        assert!(table.holder_of_token(&c, 40).is_ok());
-        assert!(table.holder_of_token(&b, 40).is_err());
+        assert!(table.find_token_credential(&c, 40).is_ok());
+        assert!(table.find_token_credential(&b, 40).is_err());
     }
 
     #[test]
@@ -595,7 +608,7 @@ mod tests {
             |table: &mut AccessTable, role, now_s| table.add_certificate("ci", grant(role), now_s);
         add(&mut table, Role::Read, 1).unwrap();
         add(&mut table, Role::Write, 2).unwrap();
-        let ci = table.holder_of_certificate("ci", 2).unwrap();
+        let ci = table.find_certificate_credential("ci", 2).unwrap();
         assert!(ci.check(&put("b")).is_ok());
         assert!(
             table
@@ -614,7 +627,7 @@ mod tests {
             .enroll_certificate("ci", 1, grant(Role::Read), 6)
             .unwrap();
         table.merge(revoked);
-        assert!(table.holder_of_certificate("ci", 6).is_ok());
+        assert!(table.find_certificate_credential("ci", 6).is_ok());
         for reserved in [OPERATOR, "authority", "", "a b"] {
             assert!(
                 table
@@ -638,8 +651,8 @@ mod tests {
         assert_ne!(stored, later);
         let table = AccessTable::decode(later.as_bytes()).unwrap();
         assert_eq!(table.all().len(), 1);
-        let is_known = table.holder_of_token(&token, 1).is_ok();
-        assert_ne!(is_known, table.holder_of_certificate("b", 1).is_ok());
+        let is_known = table.find_token_credential(&token, 1).is_ok();
+        assert_ne!(is_known, table.find_certificate_credential("b", 1).is_ok());
         assert_eq!(
             String::from_utf8(table.encode()).unwrap().len(),
             later.len()
@@ -662,8 +675,8 @@ mod tests {
         left.merge(second);
         right.merge(first);
         assert_eq!(left, right);
-        assert!(left.holder_of_token(&a, 3).is_err());
-        assert!(left.holder_of_token(&b, 3).is_ok());
+        assert!(left.find_token_credential(&a, 3).is_err());
+        assert!(left.find_token_credential(&b, 3).is_ok());
     }
 
     #[test]
@@ -674,7 +687,7 @@ mod tests {
             ..grant(Role::Write)
         };
         let token = table.add_token("shop", limited, 1, None, [1; 32]).unwrap();
-        let shop = table.holder_of_token(&token, 1).unwrap();
+        let shop = table.find_token_credential(&token, 1).unwrap();
         assert!(shop.check(&put("carts")).is_ok());
         let get = Get::new("carts", "k", Default::default());
         assert!(shop.check(&Request::Get(get)).is_ok());
@@ -700,25 +713,31 @@ mod tests {
         };
         table.add_certificate("shop", limited, 1).unwrap();
         table.add_certificate("all", grant(Role::Write), 1).unwrap();
-        let shop = table.holder_of_certificate("shop", 1).unwrap();
-        let all = table.holder_of_certificate("all", 1).unwrap();
-        assert!(shop.check(&write_to(&["cart", "carts"])).is_ok());
-        assert!(all.check(&write_to(&["cart", "users"])).is_ok());
+        let shop = table.find_certificate_credential("shop", 1).unwrap();
+        let all = table.find_certificate_credential("all", 1).unwrap();
+        assert!(shop.check(&write_request(&["cart", "carts"])).is_ok());
+        assert!(all.check(&write_request(&["cart", "users"])).is_ok());
         for buckets in [["carts", "users"], ["users", "carts"]] {
-            let rejection = shop.check(&write_to(&buckets)).unwrap_err().to_string();
+            let rejection = shop
+                .check(&write_request(&buckets))
+                .unwrap_err()
+                .to_string();
             assert!(rejection.contains("for bucket 'users'"), "{rejection}");
         }
         for buckets in [["cart", "quorate.cluster"], ["quorate.cluster", "cart"]] {
-            let rejection = all.check(&write_to(&buckets)).unwrap_err().to_string();
+            let rejection = all.check(&write_request(&buckets)).unwrap_err().to_string();
             assert!(rejection.contains("role 'operator'"), "{rejection}");
         }
         // The role `operator` alone does not allow writes to other buckets.
         table
             .add_certificate("ops", grant(Role::Operator), 1)
             .unwrap();
-        let ops = table.holder_of_certificate("ops", 1).unwrap();
-        assert!(ops.check(&write_to(&["quorate.cluster"])).is_ok());
-        assert!(ops.check(&write_to(&["quorate.cluster", "cart"])).is_err());
+        let ops = table.find_certificate_credential("ops", 1).unwrap();
+        assert!(ops.check(&write_request(&["quorate.cluster"])).is_ok());
+        assert!(
+            ops.check(&write_request(&["quorate.cluster", "cart"]))
+                .is_err()
+        );
     }
 
     #[test]
@@ -726,7 +745,7 @@ mod tests {
         let can_list = |grant: Grant| {
             let mut table = AccessTable::default();
             table.add_certificate("ops", grant, 1).unwrap();
-            let ops = table.holder_of_certificate("ops", 1).unwrap();
+            let ops = table.find_certificate_credential("ops", 1).unwrap();
             ops.check(&Request::Buckets).is_ok()
         };
         assert!(can_list(grant(Role::Operator)));

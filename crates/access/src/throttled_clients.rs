@@ -22,8 +22,9 @@ const REPORTED_MAX: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct ThrottledClients(Arc<Mutex<ThrottledClientTable>>);
 
-/// Whether the client is identified by IP address, and the name of the limit. Tracking classes
-/// separately keeps anonymous clients from displacing credentials.
+/// A category of throttled clients: whether they are identified by IP address, and the name of the
+/// limit they reached. Tracking classes separately keeps anonymous clients from displacing
+/// credentials.
 type ClientClass = (bool, &'static str);
 
 #[derive(Debug, Default)]
@@ -54,7 +55,7 @@ impl ThrottledClients {
     pub fn report(&self, client: &str, limit: &'static str) {
         let now = Instant::now();
         let class = (client.parse::<IpAddr>().is_ok(), limit);
-        let mut table = self.table(now);
+        let mut table = self.lock_table(now);
         let entries = table.classes.entry(class).or_default();
         let count = if let Some(entry) = entries.get_mut(client) {
             entry.offender.count += 1;
@@ -87,7 +88,7 @@ impl ThrottledClients {
     /// frequent first.
     #[must_use]
     pub fn recent(&self) -> Vec<ThrottledClient> {
-        let table = self.table(Instant::now());
+        let table = self.lock_table(Instant::now());
         let mut all = Vec::new();
         for ((is_address, _), entries) in &table.classes {
             all.extend(entries.values().map(|entry| (*is_address, &entry.offender)));
@@ -100,7 +101,7 @@ impl ThrottledClients {
     }
 
     /// Locks the table, first removing expired entries if a sweep is due.
-    fn table(&self, now: Instant) -> MutexGuard<'_, ThrottledClientTable> {
+    fn lock_table(&self, now: Instant) -> MutexGuard<'_, ThrottledClientTable> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if table.swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL) {
             table.swept_at = Some(now);
@@ -128,7 +129,7 @@ mod tests {
         let recent = throttled_clients.recent();
         assert_eq!((&*recent[0].client, recent[0].count), ("7", 2));
         assert_eq!(recent.len(), REPORTED_MAX);
-        let addresses = |at| throttled_clients.table(at).classes[&(true, "connections")].len();
+        let addresses = |at| throttled_clients.lock_table(at).classes[&(true, "connections")].len();
         assert_eq!(addresses(Instant::now()), ENTRIES_MAX);
         assert_eq!(addresses(Instant::now() + INTERVAL), 0);
     }

@@ -18,7 +18,7 @@ use crate::{
 const REGIONS: [&str; 2] = ["eu", "us"];
 
 /// Moves a keyspace to `regions`, and waits for the layout change to complete.
-async fn alter(client: &Client, name: &str, regions: &[&str]) {
+async fn move_keyspace(client: &Client, name: &str, regions: &[&str]) {
     let client = client.for_commands();
     let known = client.layouts().await.unwrap();
     let keyspace = known
@@ -69,7 +69,7 @@ impl Backup {
         }
     }
 
-    /// Restores all buckets, and returns the remarks.
+    /// Restores all buckets, and returns the restore's notices about bucket properties.
     async fn restore_remarks(&self, client: &Client) -> String {
         let options = RestoreOptions::default();
         let progress = Progress::default();
@@ -110,7 +110,7 @@ async fn implicit_bucket_is_restored_into_its_keyspace_regions() {
     let old = old.client();
     let new = new.client();
     old.bucket("b").put("k", "v").await.unwrap();
-    alter(&old, "default", &["eu"]).await;
+    move_keyspace(&old, "default", &["eu"]).await;
     let restored = Backup::create(&old).await.restore(&new).await.unwrap();
     assert_eq!(restored.regions.unwrap(), ["eu"]);
 }
@@ -124,17 +124,17 @@ async fn bucket_rejoins_its_keyspace_unless_the_keyspace_gained_a_region() {
     let bucket = old.ensure_bucket("b").keyspace("shop").await.unwrap();
     bucket.put("k", "v").await.unwrap();
     let everywhere = Backup::create(&old).await;
-    alter(&old, "shop", &["eu"]).await;
+    move_keyspace(&old, "shop", &["eu"]).await;
     let in_eu = Backup::create(&old).await;
 
     let other = new.ensure_bucket("other").keyspace("shop");
     other.await.unwrap();
     // The backed-up regions are enforced even if they equal the cluster's defaults.
-    alter(&new, "default", &["eu"]).await;
+    move_keyspace(&new, "default", &["eu"]).await;
     let error = in_eu.restore(&new).await.unwrap_err();
     assert!(error.contains("--keyspace KEYSPACE"), "{error}");
 
-    alter(&new, "shop", &["eu"]).await;
+    move_keyspace(&new, "shop", &["eu"]).await;
     for backup in [everywhere, in_eu] {
         let restored = backup.restore(&new).await.unwrap();
         assert_eq!(restored.keyspace, "shop");

@@ -29,11 +29,11 @@ const MARKER_LIFETIME: Duration = Duration::from_secs(23 * 3_600);
 /// Restores one bucket of counters, sets or maps.
 #[derive(Clone, Debug)]
 pub(crate) struct CrdtRestorer {
-    /// The marker's key in the system bucket.
+    /// The system bucket key of the marker that records when the restore started.
     marker: String,
     /// The prefix of the operation ids. Each part of a value has its own id.
     op_id: String,
-    /// Whether an earlier run may have restored some keys.
+    /// Whether an earlier, interrupted restore may have written some keys.
     continues: bool,
     /// The deadline for merging into existing values, in milliseconds since the Unix epoch.
     pub(crate) merges_until_ms: u64,
@@ -85,7 +85,8 @@ impl CrdtRestorer {
         Ok(Some(restore))
     }
 
-    /// Deletes the marker, so that a later restore with `--continue` changes no value.
+    /// Deletes the restore's start marker, so that a later restore with `--continue` changes no
+    /// value.
     pub(crate) async fn end(&self, client: &Client) -> Result<(), Error> {
         let system_bucket = client.for_commands().bucket(CLUSTER_BUCKET);
         ignore_permission_denied(system_bucket.delete(&self.marker).await).map(drop)
@@ -128,12 +129,12 @@ impl CrdtRestorer {
             if present.is_none() {
                 change = change.ttl(expiry_spec(stored.expires_ms));
             }
-            if operation.counts() {
+            if operation.increments_counter() {
                 change = change.op_id(format!("{}/{index}", self.op_id)).as_retry();
             }
-            change = if operation.assigns() || present.is_none() {
-                // The write is conditional, because it would overwrite registers and the expiry
-                // time.
+            change = if operation.assigns_register() || present.is_none() {
+                // This write assigns registers or the expiry time, so it must not overwrite a
+                // concurrent client update.
                 change.if_unchanged(current.as_ref().map(|current| current.context.clone()))
             } else {
                 // The condition makes a stale coordinator read the expiry time for the new items.

@@ -22,20 +22,22 @@ use crate::read::{ClusterReader, KeyUpdate, KeyVersion};
 use crate::repository::{Repository, damaged};
 use crate::retries::ATTEMPTS_MAX;
 use crate::series::series_id;
-use crate::settings::{machines_per_region, properties_of};
+use crate::settings::{bucket_properties, machines_per_region};
 
 /// The number of partitions read concurrently, to spread the load over more nodes.
 const PARTITIONS_IN_FLIGHT: usize = 4;
 
-/// A running backup saves its manifest at least this often, so that no other node starts one.
+/// A running backup saves its manifest at least this often, so that other nodes see its progress
+/// and do not start another backup.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long an interrupted backup can be resumed. After that, the data it has already uploaded is
 /// too stale, and a new backup starts.
 const RESUME_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Attempts for a bucket's first listing once another bucket has failed. The failed bucket has
-/// already waited for restarting nodes, and an outage may affect thousands of buckets.
+/// The number of attempts for a bucket's first listing once another bucket has failed. It is low
+/// because the failed bucket's retries already gave nodes time to restart, and an outage may affect
+/// thousands of buckets.
 const ATTEMPTS_AFTER_FAILURE: u32 = 3;
 
 /// Options for [`create`].
@@ -112,7 +114,7 @@ pub async fn create(
         .await?
         .filter(|unfinished| {
             let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
-            // Start over if buckets were skipped, because they may be reachable now.
+            // Do not resume a backup that skipped buckets, because they may be reachable now.
             let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
             let is_same_source = unfinished.series == series && unfinished.partitions == partitions;
             age < RESUME_AGE_MAX && !options.full && is_whole && is_same_source
@@ -220,8 +222,8 @@ async fn write_backup(
     if !has_all_files(repository, &manifest, Some(&folder)).await? {
         return Err(damaged(&manifest.path(repository, UNFINISHED)));
     }
-    // If another backup completed first, `prune` treats this one as interrupted and may delete its
-    // files.
+    // If another backup completed first, `prune` treats the current backup as interrupted and may
+    // delete its files.
     let latest = Manifest::latest(repository, &manifest.cluster).await?;
     if latest.is_some_and(|latest| latest.number >= manifest.number) {
         return Err(Error::Rejected(
@@ -242,8 +244,8 @@ async fn write_backup(
     Ok((manifest, failures))
 }
 
-/// Whether all files of a backup exist with the expected size. `folder` holds the newly uploaded
-/// ones.
+/// Whether all files of a backup exist with the expected size. `folder` contains the files that
+/// this backup uploaded.
 ///
 /// # Errors
 /// [`Error::Lost`] if a newly uploaded file is missing. A missing older file is not an error,
@@ -282,7 +284,7 @@ struct BaseBackupCursor {
 impl BaseBackupCursor {
     /// Returns the keys up to the end of `partition`, or of the whole bucket if it is `None`. Skips
     /// the keys up to and including `after`.
-    async fn take(
+    async fn take_partition_keys(
         &mut self,
         bucket: &str,
         partition: Option<u16>,
@@ -353,14 +355,15 @@ impl RunBuilder<'_> {
                     self.manifest.buckets.pop();
                     self.manifest.missing.push(bucket.name.clone());
                     failures.insert(bucket.name.clone(), error);
-                    // A failed bucket must not lower the read quorum of the others. Its remaining
-                    // tasks keep the old flag.
+                    // A failed bucket must not lower the read quorum of other buckets, so reset
+                    // `lacks_region`. The failed bucket's remaining tasks keep the old `Arc`.
                     self.source.lacks_region = Arc::new(AtomicBool::new(lacked_region));
                 }
                 Err(error) => return Err(error),
             }
         }
-        // An empty backup from an isolated node would keep the other nodes from making one.
+        // Fail if no bucket was readable. An empty backup from an isolated node would count as
+        // recent, and the other nodes would skip their backups.
         if self.manifest.buckets.is_empty()
             && let Some((_, error)) = failures.pop_first()
         {
@@ -384,9 +387,9 @@ impl RunBuilder<'_> {
             .is_none_or(|last| last.name != bucket.name)
         {
             let (properties, defaults) = if bucket.has_own_properties() {
-                (Some(properties_of(bucket)), Vec::new())
+                (Some(bucket_properties(bucket)), Vec::new())
             } else {
-                (None, properties_of(bucket))
+                (None, bucket_properties(bucket))
             };
             self.manifest.buckets.push(BucketManifest {
                 name: bucket.name.clone(),
@@ -412,7 +415,7 @@ impl RunBuilder<'_> {
         if let Some(found) = found
             && after.is_none()
         {
-            let before = self.known.take(name, None, None).await?;
+            let before = self.known.take_partition_keys(name, None, None).await?;
             let (sender, pages) = mpsc::channel(1);
             tokio::spawn(source.stream_small_bucket(name.to_owned(), before, found, sender));
             return self.write_pages(name, pages).await;
@@ -423,7 +426,10 @@ impl RunBuilder<'_> {
             while reading.len() < PARTITIONS_IN_FLIGHT
                 && let Some(partition) = partitions.next()
             {
-                let before = self.known.take(name, Some(partition), after).await?;
+                let before = self
+                    .known
+                    .take_partition_keys(name, Some(partition), after)
+                    .await?;
                 let from = after
                     .filter(|after| after.partition == partition)
                     .map(|after| after.key.clone());
@@ -450,14 +456,14 @@ impl RunBuilder<'_> {
         loop {
             let (saved, saved_at) = &self.saved;
             match timeout_at(*saved_at + HEARTBEAT_INTERVAL, pages.recv()).await {
-                Ok(Some(items)) => self.write(bucket, items?).await?,
+                Ok(Some(items)) => self.write_updates(bucket, items?).await?,
                 Ok(None) => return Ok(()),
-                Err(_) => self.save(saved.clone()).await?,
+                Err(_) => self.save_checkpoint(saved.clone()).await?,
             }
         }
     }
 
-    async fn write(&mut self, bucket: &str, items: Vec<KeyUpdate>) -> Result<(), Error> {
+    async fn write_updates(&mut self, bucket: &str, items: Vec<KeyUpdate>) -> Result<(), Error> {
         for item in items {
             let change = match item {
                 KeyUpdate::Unchanged => None,
@@ -499,10 +505,10 @@ impl RunBuilder<'_> {
         };
         let mut unfinished = self.manifest.clone();
         unfinished.buckets = counted;
-        self.save(unfinished).await
+        self.save_checkpoint(unfinished).await
     }
 
-    async fn save(&mut self, mut unfinished: Manifest) -> Result<(), Error> {
+    async fn save_checkpoint(&mut self, mut unfinished: Manifest) -> Result<(), Error> {
         unfinished.save(&self.repository, UNFINISHED).await?;
         self.saved = (unfinished, Instant::now());
         Ok(())

@@ -16,14 +16,14 @@ use crate::write::BackupPayload;
 
 /// The target size of a block, in value bytes.
 const BLOCK_BYTES: usize = 1 << 20;
-/// The target size of a file.
+/// The target size of a data file, in bytes.
 const FILE_BYTES: usize = 64 << 20;
 /// The maximum number of keys per file, which bounds the size of its index.
 const FILE_KEYS: usize = 200_000;
-/// The read-ahead size.
+/// The number of bytes to read ahead in a data file.
 const READ_BYTES: u64 = 8 << 20;
 
-/// A key in a run.
+/// A key's entry in the key index of a data file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) partition: u16,
@@ -53,12 +53,12 @@ pub(crate) struct Change {
     pub(crate) content: Option<BackupPayload>,
 }
 
-/// Writes the files of a run.
+/// Writes the data files of one sorted run.
 pub(crate) struct RunWriter {
     repository: Repository,
-    /// The folder of the files.
+    /// The repository folder to which the data files are uploaded.
     folder: String,
-    /// The number of files so far.
+    /// The number of data files so far.
     count: usize,
     file: OpenFile,
     /// The file that is being uploaded while the next one is filled.
@@ -72,7 +72,7 @@ struct OpenFile {
     data: Vec<u8>,
     blocks: Vec<Block>,
     keys: usize,
-    /// The values of the current block, which has not been sealed yet.
+    /// The values of the current block, which has not been compressed and encrypted yet.
     contents: Vec<BackupPayload>,
     contents_bytes: usize,
 }
@@ -256,7 +256,7 @@ impl FileReader {
         })
     }
 
-    /// Reads the values of a block, in key order. Deleted keys have none.
+    /// Reads the values of a block, in key order. Deleted keys have no value in the block.
     pub(crate) async fn contents(&mut self, number: usize) -> Result<Vec<BackupPayload>, Error> {
         let Block { at, bytes, .. } = self.blocks[number];
         let (from, read) = &self.buffer;

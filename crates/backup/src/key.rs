@@ -32,7 +32,7 @@ impl std::fmt::Debug for Key {
 }
 
 impl Key {
-    /// A new random key.
+    /// Generates a random key.
     #[must_use]
     pub fn generate() -> Key {
         let mut bytes = [0; 32];
@@ -108,10 +108,11 @@ pub(crate) fn new_salt() -> Salt {
 /// Compresses and encrypts the blocks of one file.
 pub(crate) struct Cipher(LessSafeKey);
 
-/// The zstd level. It is fast enough to keep up with the network, and higher levels save little.
+/// The zstd compression level. It is fast enough to keep up with the network, and higher levels
+/// save little space.
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// The maximum decompressed size of a block. The writer never produces a larger one.
+/// The maximum decompressed size of a block. The writer never produces a larger block.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
 
 /// The minimum padded size of a compressed block, so that small blocks do not leak their size.

@@ -21,7 +21,7 @@ use crate::retries::{LARGE_VALUE_TIMEOUT, RetryState};
 use crate::target::RestoreTarget;
 use crate::write::{BackupPayload, StoredValue, expiry_spec, to_new_values};
 
-/// A value this close to its expiry may already have expired by a node's clock.
+/// A value within this many milliseconds of its expiry may already have expired by a node's clock.
 const EXPIRES_SOON_MS: u64 = 60_000;
 
 const MAY_BE_INCOMPLETE: &str = "large value was modified during the restore and may be \
@@ -37,12 +37,13 @@ pub(crate) fn majority_read() -> Options {
     }
 }
 
-/// The progress of earlier attempts to restore a key in this run.
+/// The progress that earlier attempts of the current restore have made on one key.
 #[derive(Default)]
 pub(crate) struct KeyProgress {
     /// Whether an attempt may have modified the key.
     pub(crate) has_written: bool,
-    /// The first part of a counter, set or map that is not merged yet.
+    /// The index of the next part to merge, for a counter, set or map that is split across
+    /// requests.
     pub(crate) next_part: usize,
 }
 
@@ -57,12 +58,13 @@ impl KeyProgress {
     }
 }
 
-/// The limits under which a key is written.
+/// Whether a key is written under the ordinary size limits or with `allow_oversized`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LimitMode {
     Ordinary,
     Oversized,
-    /// The ordinary limits again, because the client lacks the role `buckets`.
+    /// The ordinary limits apply, because oversized writes need the `buckets` role, which the
+    /// client lacks.
     Denied,
 }
 
@@ -71,11 +73,12 @@ pub(crate) struct KeyRestore<'a> {
     client: Client,
     target: &'a RestoreTarget,
     key: String,
-    /// Whether an earlier run may have written the key.
+    /// Whether an earlier, interrupted restore may have written the key.
     continues: bool,
     progress: KeyProgress,
     limits: LimitMode,
-    /// The siblings or Redis items per oversized request. It is halved until a request fits.
+    /// The number of siblings or Redis items per oversized request. It is halved until a request
+    /// fits.
     part_len: Option<usize>,
 }
 
@@ -112,7 +115,7 @@ impl<'a> KeyRestore<'a> {
             if !drop_expired(&mut content, clock.now_ms()) {
                 return Ok(Outcome::Expired);
             }
-            let error = match self.attempt(&content, clock.now_ms()).await {
+            let error = match self.try_write(&content, clock.now_ms()).await {
                 Ok(Outcome::Rejected(reason)) => break reason,
                 Ok(outcome) => return Ok(outcome),
                 Err(error) => error,
@@ -186,7 +189,7 @@ impl<'a> KeyRestore<'a> {
         format!("{condition}; {hint}")
     }
 
-    async fn attempt(
+    async fn try_write(
         &mut self,
         content: &BackupPayload,
         now_ms: u64,
@@ -224,7 +227,8 @@ impl<'a> KeyRestore<'a> {
     fn write_options(&self, mut options: Options) -> Options {
         if self.limits == LimitMode::Oversized {
             options.allow_oversized = true;
-            // The read that precedes the next part must observe this write.
+            // Use a majority quorum, so that the read before the value's next part observes this
+            // write.
             options.w = Some(Quorum::Majority);
         }
         options
@@ -303,7 +307,8 @@ impl<'a> KeyRestore<'a> {
                     Value::Redis(found) if *found == slice_redis(value, 0, found.items()) => {
                         found.items()
                     }
-                    // A client has written to the key, possibly between two parts.
+                    // A client has written to the key, possibly between two requests of this
+                    // restore.
                     _ if value.items() > 1 => {
                         return Ok(Outcome::Rejected(MAY_BE_INCOMPLETE.to_owned()));
                     }

@@ -104,12 +104,12 @@ pub use manifest::{BackupCatalog, BucketManifest, Manifest};
 pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
 pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, prune};
-pub use repository::{Repository, directory_of, redact_location};
+pub use repository::{Repository, local_directory, redact_location};
 pub use restore::{RestoreOptions, RestoreSummary, bucket_flags, restore};
 pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};
 pub use verify::{CorruptFile, VerifyReport, verify};
 pub use write::{
-    BackupPayload, StoredCrdt, StoredValue, change_crdt, create_bucket, has_exactly,
+    BackupPayload, StoredCrdt, StoredValue, change_crdt, create_bucket, has_same_values,
     missing_regions_hint, replace_values,
 };

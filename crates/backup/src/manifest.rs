@@ -27,7 +27,7 @@ pub(crate) const UNFINISHED: &str = "unfinished";
 pub(crate) const DELETED: &str = "deleted";
 pub(crate) const DATA: &str = "data";
 
-/// The part of a manifest that never changes, so that every version can read it.
+/// The manifest fields whose format never changes, so that every Quorate version can read them.
 #[derive(Deserialize)]
 struct ManifestHeader {
     format: u32,
@@ -68,10 +68,11 @@ pub struct Manifest {
     pub(crate) reached: Option<KeyPosition>,
     /// The buckets that could not be read. They are not in [`Manifest::buckets`].
     pub missing: Vec<String>,
-    /// The [series id](crate::series), which a cluster must have to add the next backup.
+    /// The [series id](crate::series). Only a cluster that stores this id may add the next backup,
+    /// which excludes a cluster that has lost its data.
     #[serde(default)]
     pub(crate) series: Option<String>,
-    /// The number of machines per region. Empty in the backups of earlier versions.
+    /// The number of machines per region. Empty in backups written by earlier Quorate versions.
     #[serde(default)]
     pub(crate) machines: BTreeMap<String, usize>,
 }
@@ -91,11 +92,12 @@ pub struct BucketManifest {
     /// Whether the keys were copied from the previous backup. Always false now, but earlier
     /// versions require this field.
     pub(crate) is_stale: bool,
-    /// The home region of its keyspace. `None` in the backups of earlier versions.
+    /// The home region of the bucket's keyspace. `None` in backups written by earlier Quorate
+    /// versions.
     #[serde(default)]
     pub(crate) home: Option<String>,
-    /// The defaults that applied to a bucket without its own properties. A restore only reports
-    /// differences from them.
+    /// The cluster's default properties, for a bucket that had none of its own. A restore does not
+    /// apply these defaults, but reports differences from them.
     #[serde(default)]
     pub(crate) defaults: Vec<(String, String)>,
 }
@@ -133,7 +135,7 @@ pub(crate) struct KeyPosition {
 }
 
 impl Manifest {
-    /// Creates the manifest of a new backup that builds on `runs`.
+    /// Creates the manifest of a new backup that reuses the sorted `runs` of an earlier backup.
     pub(crate) fn new(
         cluster: String,
         number: u64,
@@ -175,16 +177,16 @@ impl Manifest {
     }
 
     /// Returns the user buckets, which excludes the system bucket.
-    pub fn clients_buckets(&self) -> impl Iterator<Item = &BucketManifest> {
+    pub fn user_buckets(&self) -> impl Iterator<Item = &BucketManifest> {
         self.buckets
             .iter()
             .filter(|bucket| bucket.name != CLUSTER_BUCKET)
     }
 
-    /// The number of keys in [`Manifest::clients_buckets`].
+    /// The number of keys in [`Manifest::user_buckets`].
     #[must_use]
     pub fn keys(&self) -> u64 {
-        self.clients_buckets().map(|bucket| bucket.keys).sum()
+        self.user_buckets().map(|bucket| bucket.keys).sum()
     }
 
     /// Returns the total size of the backup's files in bytes, including files shared with other
@@ -194,9 +196,9 @@ impl Manifest {
         self.runs.iter().map(Run::bytes).sum()
     }
 
-    /// Returns the runs that the next backup can reuse. A run is replaced once the later runs
-    /// together outgrow it. Run sizes therefore grow geometrically towards the oldest, which keeps
-    /// their number small.
+    /// Returns the sorted runs that the next backup can reuse. A run is replaced once the later
+    /// runs together outgrow it. Run sizes therefore grow geometrically towards the oldest, which
+    /// keeps their number small.
     pub(crate) fn kept_runs(&self) -> &[Run] {
         let mut later_bytes = self.bytes();
         for (index, run) in self.runs.iter().enumerate() {
@@ -350,9 +352,9 @@ impl BackupCatalog {
         latest.into_values().collect()
     }
 
-    /// The latest backup of a cluster that has this bucket.
+    /// Returns the cluster's latest backup that contains `bucket`.
     #[must_use]
-    pub fn latest_with(&self, cluster: &str, bucket: &str) -> Option<&Manifest> {
+    pub fn latest_with_bucket(&self, cluster: &str, bucket: &str) -> Option<&Manifest> {
         self.all
             .iter()
             .rfind(|backup| backup.cluster == cluster && backup.has_bucket(bucket))

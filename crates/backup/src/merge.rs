@@ -8,7 +8,7 @@ use crate::manifest::{FileInfo, KeyPosition, Manifest, Run};
 use crate::repository::Repository;
 use crate::write::BackupPayload;
 
-/// A cursor over the keys of one run, in sort order.
+/// A cursor over the keys of one sorted run.
 struct RunReader {
     /// The files that are still to be read, in reverse order.
     files: Vec<FileInfo>,
@@ -17,7 +17,7 @@ struct RunReader {
     entry: usize,
     /// The number of live entries that precede the current one in its block.
     contents_before: usize,
-    /// The number and the values of the most recently read block.
+    /// The block number and the values of the most recently read block.
     contents: Option<(usize, Vec<BackupPayload>)>,
 }
 
@@ -62,7 +62,10 @@ impl RunReader {
 
     /// Opens the next file once the current one is exhausted. An error includes the unreadable
     /// file.
-    async fn load(&mut self, repository: &Repository) -> Result<(), (FileInfo, Error)> {
+    async fn open_next_file_if_needed(
+        &mut self,
+        repository: &Repository,
+    ) -> Result<(), (FileInfo, Error)> {
         while self.current().is_none() {
             self.open = None;
             self.contents = None;
@@ -81,7 +84,7 @@ impl RunReader {
     }
 
     /// Reads the content of the current key.
-    async fn content(&mut self) -> Result<BackupPayload, Error> {
+    async fn read_content(&mut self) -> Result<BackupPayload, Error> {
         let file = self.open.as_mut().expect("there is a current key");
         if self
             .contents
@@ -110,7 +113,7 @@ pub(crate) struct BackupRecord {
 pub(crate) struct MergeReader {
     repository: Repository,
     runs: Vec<RunReader>,
-    /// Whether to read the contents, too.
+    /// Whether to read each key's values in addition to the key index.
     with_contents: bool,
     /// The files that could not be read.
     pub(crate) damaged: Vec<FileInfo>,
@@ -146,7 +149,8 @@ impl MergeReader {
     ) -> Result<Option<BackupRecord>, Error> {
         loop {
             for run in &mut self.runs {
-                while let Err((file, error)) = run.load(&self.repository).await {
+                while let Err((file, error)) = run.open_next_file_if_needed(&self.repository).await
+                {
                     record_damage(&mut self.damaged, &file, error)?;
                 }
             }
@@ -177,7 +181,7 @@ impl MergeReader {
                 if !(is_live && self.with_contents && has_value) {
                     continue;
                 }
-                match run.content().await {
+                match run.read_content().await {
                     Ok(read) => {
                         content = Some(read);
                         break;

@@ -50,7 +50,7 @@ pub(crate) struct FaultInjector {
 }
 
 impl FaultInjector {
-    fn set(&self, next: Option<(u32, Fault)>) {
+    fn set_next_fault(&self, next: Option<(u32, Fault)>) {
         *self.next.lock().unwrap() = next;
     }
 
@@ -131,8 +131,9 @@ struct Model {
     elapsed_ms: Arc<AtomicU64>,
     /// Three machines that share the repository, each with its own clock.
     machines: Vec<(Repository, Arc<ModelClock>)>,
-    /// The current contents, and their history since the last complete backup started.
+    /// The current contents of the cluster.
     now: ModelSnapshot,
+    /// The earlier contents, since the last complete backup started.
     before: Vec<ModelSnapshot>,
     /// The permitted values per key for each backup, by backup number and time.
     expected: BTreeMap<(u64, u64), Vec<ModelSnapshot>>,
@@ -186,7 +187,7 @@ impl Model {
         clock.ahead_ms.store(ahead, Ordering::Relaxed);
     }
 
-    async fn write(&mut self) {
+    async fn put_or_delete_random_key(&mut self) {
         let key = format!("key-{}", self.random.random_range(0..12));
         let bucket = self.client.bucket("b");
         self.before.push(self.now.clone());
@@ -241,11 +242,11 @@ impl Model {
             _ => None,
         };
         let fault = fault.map(|fault| (self.random.random_range(0..12), fault));
-        repository.faults.set(fault);
+        repository.faults.set_next_fault(fault);
         let progress = Progress::default();
         let options = CreateOptions::default();
         let created = create(&self.client, repository, options, &progress).await;
-        repository.faults.set(None);
+        repository.faults.set_next_fault(None);
         match created {
             Ok(created) => {
                 self.record_expected(&created.manifest, created.is_continued);
@@ -254,7 +255,7 @@ impl Model {
             Err(error) => {
                 assert!(fault.is_some(), "{error}");
                 // The fault may have come after the backup was complete.
-                let (backups, _) = self.files().await;
+                let (backups, _) = self.catalog_and_files().await;
                 let latest = backups.latest(None).first().copied().cloned()?;
                 if !self
                     .expected
@@ -294,7 +295,7 @@ impl Model {
             self.expected.remove(&deleted).unwrap();
         }
         if options.at_once {
-            let (backups, files) = self.files().await;
+            let (backups, files) = self.catalog_and_files().await;
             let needed: BTreeSet<&str> = backups
                 .all
                 .iter()
@@ -313,7 +314,7 @@ impl Model {
         }
     }
 
-    async fn files(&self) -> (BackupCatalog, Vec<String>) {
+    async fn catalog_and_files(&self) -> (BackupCatalog, Vec<String>) {
         let (repository, _) = &self.machines[0];
         let files = repository
             .list(DATA)
@@ -325,7 +326,7 @@ impl Model {
         (BackupCatalog::load(repository).await.unwrap(), files)
     }
 
-    async fn read(&self, backup: &Manifest) -> ModelSnapshot {
+    async fn read_backup(&self, backup: &Manifest) -> ModelSnapshot {
         let (repository, _) = &self.machines[0];
         let mut keys = backup
             .merge_reader(repository, true)
@@ -343,14 +344,14 @@ impl Model {
     }
 
     /// Reads all backups, and compares them with the model.
-    async fn check(&mut self) {
-        let (backups, _) = self.files().await;
+    async fn check_backups(&mut self) {
+        let (backups, _) = self.catalog_and_files().await;
         let order = |backup: &Manifest| (backup.number, backup.started_ms);
         let found: Vec<_> = backups.all.iter().map(order).collect();
         let known: Vec<_> = self.expected.keys().copied().collect();
         assert_eq!(found, known);
         for backup in &backups.all {
-            let found = self.read(backup).await;
+            let found = self.read_backup(backup).await;
             let expected = &self.expected[&order(backup)];
             let keys: BTreeSet<&String> = expected.iter().flat_map(|one| one.keys()).collect();
             assert!(found.keys().all(|key| keys.contains(key)));
@@ -381,7 +382,7 @@ async fn random_operations_match_the_model() {
         for _ in 0..60 {
             let machine = model.random.random_range(0..3);
             match model.random.random_range(0..12) {
-                0..4 => model.write().await,
+                0..4 => model.put_or_delete_random_key().await,
                 4..7 => _ = model.create(machine).await,
                 7 => model.prune(machine).await,
                 8 => model.jump_clock(),
@@ -390,11 +391,11 @@ async fn random_operations_match_the_model() {
                     let hours = model.random.random_range(1..30);
                     model.advance_time(hours * HOUR_MS);
                 }
-                _ => model.check().await,
+                _ => model.check_backups().await,
             }
             model.advance_time(1);
         }
-        model.check().await;
+        model.check_backups().await;
     }
 }
 
@@ -436,7 +437,7 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
                 }
                 // The node restarts.
                 3 => schedules[node] = schedule(),
-                4..80 => model.write().await,
+                4..80 => model.put_or_delete_random_key().await,
                 _ => {}
             }
             let (repository, _) = &model.machines[node];
@@ -448,10 +449,10 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
                 ScheduleDecision::Start => {
                     let has_fault = model.random.random_range(0..3) == 0;
                     let fault = has_fault.then(|| (model.random.random_range(0..9), Fault::Hangs));
-                    repository.faults.set(fault);
+                    repository.faults.set_next_fault(fault);
                     let options = CreateOptions::default();
                     let created = schedule.back_up(&model.client, repository, options).await;
-                    repository.faults.set(None);
+                    repository.faults.set_next_fault(None);
                     match created {
                         Ok(_) => backup_times.push(now),
                         Err(Error::Timeout { .. }) => last_fault = now,
@@ -475,7 +476,7 @@ async fn old_backups_make_room_for_new_ones() {
     let (repository, _) = model.machines[0].clone();
     for _ in 0..10 {
         for _ in 0..20 {
-            model.write().await;
+            model.put_or_delete_random_key().await;
         }
         let options = CreateOptions {
             full: true,
@@ -488,7 +489,7 @@ async fn old_backups_make_room_for_new_ones() {
     let used = used_bytes(&*model.store).await;
     repository.faults.space.store(used, Ordering::Relaxed);
     for _ in 0..20 {
-        model.write().await;
+        model.put_or_delete_random_key().await;
     }
     let options = CreateOptions::default();
     let rule = "2h".parse().unwrap();
@@ -498,8 +499,8 @@ async fn old_backups_make_room_for_new_ones() {
     let created = schedule.back_up(&model.client, &repository, options).await;
     model.record_expected(&created.unwrap().manifest, false);
     assert!(used_bytes(&*model.store).await < used / 2);
-    let (backups, _) = model.files().await;
-    assert_eq!(model.read(backups.latest(None)[0]).await, model.now);
+    let (backups, _) = model.catalog_and_files().await;
+    assert_eq!(model.read_backup(backups.latest(None)[0]).await, model.now);
 }
 
 #[tokio::test]

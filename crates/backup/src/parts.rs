@@ -5,13 +5,16 @@ use std::collections::btree_map::Entry;
 use quorate_crdt::redis::RedisValue;
 use quorate_crdt::{Budget, Field, NAMED_MAX, Value};
 
-/// This much data fits into a request with any `value_bytes_max`.
+/// The maximum number of bytes per part of a split value. A part fits into one request regardless
+/// of `value_bytes_max`.
 pub(crate) const PART_BYTES: usize = 960 << 10;
 
-/// The siblings per part. With full metadata, they stay below `REQUEST_VALUES_MAX`.
+/// The maximum number of siblings per request. Even with full metadata, the request stays below
+/// `REQUEST_VALUES_MAX`.
 pub(crate) const PART_SIBLINGS_MAX: usize = 128;
 
-/// The items per part of a Redis collection. They take half of a request's work budget.
+/// The maximum number of Redis collection items per request. This many items use half of the
+/// request's work budget.
 pub(crate) const PART_REDIS_ITEMS_MAX: usize = Budget::STEPS / Budget::STEPS_PER_ITEM / 2;
 
 /// An upper bound on the lengths and tags that encode one item, in bytes.
@@ -54,8 +57,9 @@ struct Splitter<'a> {
     path: Vec<&'a Field>,
     finished: Vec<Value>,
     current: Option<Value>,
-    /// Upper bounds on the number of field and element names, and of bytes, in `current`.
+    /// An upper bound on the number of map field names and set elements in `current`.
     names: usize,
+    /// An upper bound on the size of `current`, in bytes.
     bytes: usize,
 }
 
@@ -103,7 +107,7 @@ impl<'a> Splitter<'a> {
         self.names += names;
         self.bytes += bytes;
         match &mut self.current {
-            Some(part) => insert(part, item),
+            Some(part) => insert_item(part, item),
             None => self.current = Some(item),
         }
     }
@@ -115,13 +119,13 @@ impl<'a> Splitter<'a> {
     }
 }
 
-fn insert(part: &mut Value, item: Value) {
+fn insert_item(part: &mut Value, item: Value) {
     match (part, item) {
         (Value::Set(elements), Value::Set(new)) => elements.extend(new),
         (Value::Map(fields), Value::Map(new)) => {
             for (field, value) in new {
                 match fields.entry(field) {
-                    Entry::Occupied(entry) => insert(entry.into_mut(), value),
+                    Entry::Occupied(entry) => insert_item(entry.into_mut(), value),
                     Entry::Vacant(entry) => {
                         entry.insert(value);
                     }

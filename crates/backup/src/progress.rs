@@ -1,4 +1,4 @@
-//! Progress counters and remarks of a backup or restore.
+//! Progress counters of a backup or restore, and its remarks (notices for the user).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,7 +33,8 @@ impl Progress {
         (expected > self.keys()).then_some(expected)
     }
 
-    /// Returns the remarks since the last call. Unlike a summary, they survive an interruption.
+    /// Returns the notices for the user that were added since the last call. Unlike the final
+    /// summary, they are available even if the operation is interrupted.
     #[must_use]
     pub fn take_remarks(&self) -> Vec<String> {
         std::mem::take(&mut *self.remarks())
@@ -53,7 +54,8 @@ impl Progress {
     }
 }
 
-/// Collects the remarks of a restore for its summary, and publishes each one immediately.
+/// Collects a restore's notices for its final summary, and also publishes each one to [`Progress`]
+/// immediately.
 pub(crate) struct Remarks<'a> {
     all: Vec<String>,
     progress: &'a Progress,

@@ -54,9 +54,9 @@ fn parse_period(term: &str) -> Option<(usize, u64)> {
 
 impl RetentionPolicy {
     /// Returns whether to keep each of one cluster's backups, which are sorted newest first.
-    fn kept_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
+    fn keep_flags_for_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
         let all_times: Vec<_> = backups.iter().map(|backup| backup.started_ms).collect();
-        let mut kept = self.kept_times(&all_times);
+        let mut kept = self.keep_flags_for_times(&all_times);
         // Complete backups are kept as if there were no partial ones.
         let complete: Vec<_> = (0..backups.len())
             .filter(|index| !backups[*index].is_partial())
@@ -65,7 +65,7 @@ impl RetentionPolicy {
             .iter()
             .map(|index| backups[*index].started_ms)
             .collect();
-        for (index, is_kept) in complete.into_iter().zip(self.kept_times(&times)) {
+        for (index, is_kept) in complete.into_iter().zip(self.keep_flags_for_times(&times)) {
             kept[index] = is_kept;
         }
         let remaining = backups.iter().zip(&kept).filter(|(_, is_kept)| **is_kept);
@@ -80,7 +80,7 @@ impl RetentionPolicy {
     }
 
     /// Returns whether to keep each backup, given the start times in order of newest backup first.
-    fn kept_times(&self, times: &[u64]) -> Vec<bool> {
+    fn keep_flags_for_times(&self, times: &[u64]) -> Vec<bool> {
         let mut kept = vec![false; times.len()];
         if let Some(latest) = kept.first_mut() {
             *latest = true;
@@ -165,7 +165,7 @@ pub async fn prune(
             return Err(error);
         }
         match latest_number(&saved.cluster) {
-            // A later backup exists, so no node will resume this one.
+            // A later backup exists, so no node will resume this unfinished backup.
             Some(number) if saved.number <= number => outdated.push(saved.path),
             _ => in_progress.push(format!(
                 "{}/{}/{}-",
@@ -180,7 +180,7 @@ pub async fn prune(
             continue;
         }
         match Manifest::load(repository, &saved.path).await {
-            Ok(deleted) if !options.at_once && is_recent(repository, &deleted) => {
+            Ok(deleted) if !options.at_once && is_in_grace_period(repository, &deleted) => {
                 needed.extend(deleted.files().map(|file| file.path.clone()));
             }
             Ok(_) | Err(Error::Damaged { .. }) => outdated.push(saved.path),
@@ -189,7 +189,7 @@ pub async fn prune(
     }
     // Deletion starts only here, after the format of every manifest has been checked.
     for backups in clusters.values() {
-        for (backup, is_kept) in backups.iter().zip(policy.kept_backups(backups)) {
+        for (backup, is_kept) in backups.iter().zip(policy.keep_flags_for_backups(backups)) {
             if is_kept {
                 pruned.kept += 1;
                 needed.extend(backup.files().map(|file| file.path.clone()));
@@ -235,7 +235,7 @@ pub async fn prune(
 
 /// Whether a backup was deleted less than a day ago. Uses the absolute difference, because a wrong
 /// clock may have put the deletion time in the future.
-fn is_recent(repository: &Repository, deleted: &Manifest) -> bool {
+fn is_in_grace_period(repository: &Repository, deleted: &Manifest) -> bool {
     repository.now_ms().abs_diff(deleted.saved_ms) < DELETED_KEPT_MS
 }
 
@@ -247,10 +247,10 @@ mod tests {
     const HOUR: u64 = HOUR_MS;
 
     /// Returns the backup times that a policy keeps. `times` is in backup order.
-    fn kept(rule: &str, times: &[u64]) -> Vec<u64> {
+    fn retained_times(rule: &str, times: &[u64]) -> Vec<u64> {
         let latest_first: Vec<u64> = times.iter().rev().copied().collect();
         let policy: RetentionPolicy = rule.parse().unwrap();
-        let kept = policy.kept_times(&latest_first);
+        let kept = policy.keep_flags_for_times(&latest_first);
         latest_first
             .into_iter()
             .zip(kept)
@@ -270,11 +270,18 @@ mod tests {
             21 * DAY + 5 * HOUR,
             21 * DAY + 5 * HOUR + 600_000,
         ];
-        assert_eq!(kept("1d, 3w", &times), [times[1], times[3], times[6]]);
-        assert_eq!(kept("2d", &times), [times[3], times[6]]);
-        assert_eq!(kept("2h", &times), times[4..], "all of an hour stay");
-        assert_eq!(kept("1d", &times), times[6..]);
-        assert!(kept("1d", &[]).is_empty());
+        assert_eq!(
+            retained_times("1d, 3w", &times),
+            [times[1], times[3], times[6]]
+        );
+        assert_eq!(retained_times("2d", &times), [times[3], times[6]]);
+        assert_eq!(
+            retained_times("2h", &times),
+            times[4..],
+            "all of an hour stay"
+        );
+        assert_eq!(retained_times("1d", &times), times[6..]);
+        assert!(retained_times("1d", &[]).is_empty());
         for wrong in ["", "7", "d", "0d", "7x", "7d,,4w"] {
             assert!(wrong.parse::<RetentionPolicy>().is_err(), "{wrong}");
         }
@@ -285,12 +292,12 @@ mod tests {
         let mut times: Vec<u64> = (0..24).map(|hour| 30 * DAY + hour * HOUR).collect();
         for wrong in [0, 50 * DAY] {
             times.push(wrong);
-            assert_eq!(kept("25h", &times).len(), 25);
+            assert_eq!(retained_times("25h", &times).len(), 25);
             times.pop();
         }
         times.insert(20, 50 * DAY);
         assert_eq!(
-            kept("1d", &times),
+            retained_times("1d", &times),
             [30 * DAY + 23 * HOUR],
             "not the wrong one"
         );

@@ -6,15 +6,16 @@ use quorate_protocol::LIST_VALUE_BYTES_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Keeps bursts small, so that they do not delay client requests: 256 KiB at the default rate.
+/// The number of bursts into which each second's byte budget is divided. Small bursts (256 KiB at
+/// the default rate) do not delay client requests.
 const BURSTS_PER_SECOND: u64 = 32;
 
 /// A limit in bytes per second, shared by any number of tasks.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
-    /// `None` for no limit.
+    /// The maximum transfer rate, or `None` for no limit.
     bytes_per_second: Option<u64>,
-    /// The time at which the bytes transferred so far are back within the limit.
+    /// The earliest time at which the next transfer may start without exceeding the limit.
     paid_at: Mutex<Instant>,
 }
 
@@ -33,7 +34,7 @@ impl RateLimit {
     }
 
     /// Waits until earlier transfers are within the limit, and then charges `bytes` against it.
-    pub(crate) async fn spend(&self, bytes: u64) {
+    pub(crate) async fn acquire(&self, bytes: u64) {
         let Some(rate) = self.bytes_per_second else {
             return;
         };

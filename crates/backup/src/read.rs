@@ -21,7 +21,8 @@ use crate::rate_limit::RateLimit;
 use crate::retries::RetryState;
 use crate::write::BackupPayload;
 
-/// A bucket with fewer keys is listed in one request, which is cheaper than one per partition.
+/// A bucket with fewer keys than this is listed in one request, which is cheaper than one request
+/// per partition.
 const SMALL_BUCKET_KEYS: u32 = 512;
 /// The maximum number of concurrent single-key reads.
 const GETS_IN_FLIGHT: usize = 8;
@@ -69,7 +70,7 @@ impl ClusterReader {
     /// Returns read options that require a majority of replicas in each region. The backup then
     /// includes every write acknowledged before it started, even one with a local quorum in another
     /// region.
-    fn options(&self) -> Options {
+    fn read_options(&self) -> Options {
         let r = if self.lacks_region.load(Ordering::Relaxed) {
             Quorum::Local
         } else {
@@ -83,13 +84,14 @@ impl ClusterReader {
         }
     }
 
-    /// Whether a failed read could lower the quorum of all later reads. Such a read must get its
-    /// full number of attempts.
+    /// Whether a failed read could make the backup skip unreachable regions, which lowers the
+    /// quorum of all later reads. Such a read must get its full number of attempts.
     pub(crate) fn may_skip_regions(&self) -> bool {
         self.layout.regions().count() > 1 && !self.lacks_region.load(Ordering::Relaxed)
     }
 
-    /// Whether to continue without unreachable regions. `r` is the quorum that was missed.
+    /// Switches to skipping unreachable regions if `error` calls for it, and returns whether it
+    /// does. `r` is the quorum of the failed read.
     fn continue_without_region(&self, error: &ClientError, r: Option<Quorum>) -> bool {
         let has_regions = self.layout.regions().count() > 1;
         let skips_regions = has_regions && r == Some(Quorum::Each) && is_unreachable(error);
@@ -100,7 +102,7 @@ impl ClusterReader {
     async fn read_page(&self, list: &ListRequest) -> Result<Listing, Error> {
         let mut retries = RetryState::new(self.attempts);
         loop {
-            let options = self.options();
+            let options = self.read_options();
             let request = ListRequest {
                 options,
                 ..list.clone()
@@ -123,10 +125,10 @@ impl ClusterReader {
     }
 
     /// Reads a key's current content. Returns `None` if the key was deleted after it was listed.
-    async fn get(&self, bucket: &str, key: &str) -> Result<Option<BackupPayload>, Error> {
+    async fn read_content(&self, bucket: &str, key: &str) -> Result<Option<BackupPayload>, Error> {
         let mut retries = RetryState::new(self.attempts);
         loop {
-            let options = self.options();
+            let options = self.read_options();
             let read = self.client.bucket(bucket).get_entry(key).options(options);
             match read.timeout(retries.read_timeout()).await {
                 Ok(entry) => return Ok(entry.map(BackupPayload::from)),
@@ -155,7 +157,7 @@ impl ClusterReader {
         let list = ListRequest {
             bucket: bucket.name.clone(),
             limit: SMALL_BUCKET_KEYS,
-            options: self.options(),
+            options: self.read_options(),
             ..ListRequest::default()
         };
         let page = match request_page(&self.client, list.clone(), None).await? {
@@ -188,7 +190,7 @@ impl ClusterReader {
         found: Vec<KeyVersion>,
         pages: Sender<Result<Vec<KeyUpdate>, Error>>,
     ) {
-        if let Err(error) = self.compare(&bucket, known, found, &pages).await {
+        if let Err(error) = self.compare_and_send(&bucket, known, found, &pages).await {
             let _ = pages.send(Err(error)).await;
         }
     }
@@ -235,7 +237,7 @@ impl ClusterReader {
                 .iter()
                 .map(|listed| listed.content.bytes())
                 .sum::<usize>();
-            self.rate_limit.spend(bytes as u64).await;
+            self.rate_limit.acquire(bytes as u64).await;
             let items = page
                 .into_iter()
                 .map(|entry| {
@@ -281,7 +283,7 @@ impl ClusterReader {
                 before.push(key);
             }
             let bucket = list.bucket.clone();
-            self.compare(&bucket, before, found, pages).await?;
+            self.compare_and_send(&bucket, before, found, pages).await?;
             if pages.is_closed() || page.next.is_none() {
                 return Ok(());
             }
@@ -291,7 +293,7 @@ impl ClusterReader {
 
     /// Compares the previous backup's keys with the cluster's current keys, both sorted. Reads the
     /// contents of changed keys, and sends an update for each key.
-    async fn compare(
+    async fn compare_and_send(
         &self,
         bucket: &str,
         before: Vec<KeyVersion>,
@@ -332,19 +334,19 @@ impl ClusterReader {
         new: Option<KeyVersion>,
     ) -> Result<Option<KeyUpdate>, Error> {
         let Some(new) = new else {
-            return Ok(old.map(deletion));
+            return Ok(old.map(deletion_update));
         };
         if old.as_ref().is_some_and(|old| old.version == new.version) {
             return Ok(Some(KeyUpdate::Unchanged));
         }
         let had_all_regions = !self.lacks_region.load(Ordering::Relaxed);
-        let Some(content) = self.get(bucket, &new.key).await? else {
-            return Ok(old.map(deletion));
+        let Some(content) = self.read_content(bucket, &new.key).await? else {
+            return Ok(old.map(deletion_update));
         };
         // If a region became unreachable after the listing, the content may be older than the
         // listed version. Storing version 0 makes the next backup read the key again.
         let lost_region = had_all_regions && self.lacks_region.load(Ordering::Relaxed);
-        self.rate_limit.spend(content.bytes() as u64).await;
+        self.rate_limit.acquire(content.bytes() as u64).await;
         Ok(Some(KeyUpdate::Changed(Change {
             partition: new.partition,
             key: new.key,
@@ -395,7 +397,7 @@ fn outer_join(
 }
 
 /// Returns the update for a key that was deleted since the previous backup.
-fn deletion(known: KeyVersion) -> KeyUpdate {
+fn deletion_update(known: KeyVersion) -> KeyUpdate {
     KeyUpdate::Changed(Change {
         partition: known.partition,
         key: known.key,

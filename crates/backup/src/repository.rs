@@ -25,7 +25,8 @@ use crate::key::{Key, SALT_BYTES, new_salt};
 /// covers network file systems, which block forever if their server is down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The maximum number of files in a folder. It bounds a listing that the storage never terminates.
+/// The maximum number of files in a folder. It stops a listing if the storage returns entries
+/// endlessly.
 const FILES_MAX: usize = 2_000_000;
 
 /// A backup location, and the key that encrypts its backups.
@@ -62,10 +63,10 @@ impl Repository {
             given: redact_location(destination),
             reason,
         };
-        let store = match directory_of(destination) {
+        let store = match local_directory(destination) {
             None => {
                 let url = Url::parse(destination).map_err(|error| invalid(error.to_string()))?;
-                // Only the first call in a process has an effect.
+                // Only the first provider installation in a process succeeds, so ignore the error.
                 let _ = rustls::crypto::ring::default_provider().install_default();
                 let endpoint = std::env::var("AWS_ENDPOINT_URL").unwrap_or_default();
                 let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");
@@ -145,7 +146,7 @@ impl Repository {
     ///
     /// # Errors
     /// If the storage fails.
-    pub async fn others(&self) -> Result<Option<String>, Error> {
+    pub async fn other_keys_warning(&self) -> Result<Option<String>, Error> {
         let listed = self.store.list_with_delimiter(None);
         let listed = self
             .run_with_timeout("list the backup location", listed)
@@ -306,7 +307,7 @@ pub(crate) fn damaged(path: &str) -> Error {
 
 /// Returns the local directory of a backup location, or `None` for an object storage URL.
 #[must_use]
-pub fn directory_of(destination: &str) -> Option<PathBuf> {
+pub fn local_directory(destination: &str) -> Option<PathBuf> {
     match Url::parse(destination) {
         Ok(url) if url.scheme() == "file" => url.to_file_path().ok(),
         Ok(_) => None,
@@ -325,7 +326,8 @@ pub fn redact_location(location: &str) -> String {
         (None, None) => location.to_owned(),
         (Some((_, host_and_path)), None) => format!("{scheme}://***@{host_and_path}"),
         (None, Some((host_and_path, _))) => format!("{scheme}://{host_and_path}?***"),
-        // Either character may be part of a secret.
+        // With both `@` and a query, either delimiter may be part of a secret, so redact
+        // everything.
         (Some(_), Some(_)) => format!("{scheme}://***"),
     }
 }

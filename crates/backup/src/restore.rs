@@ -30,7 +30,8 @@ const REJECTED_MAX: usize = 20;
 /// Restore options.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// The buckets to restore, and their new names. `None` for all, with the same names.
+    /// The buckets to restore, mapped to their new names. `None` restores all buckets under their
+    /// original names.
     pub buckets: Option<BTreeMap<String, String>>,
     /// Whether to resume an interrupted restore. The buckets then need not be empty: existing
     /// values are kept, and missing siblings are added. Counters, sets and maps are still merged
@@ -92,7 +93,7 @@ pub fn bucket_flags(source: &str, name: &str) -> String {
     }
 }
 
-/// The outcome for one key.
+/// The outcome of restoring one key.
 pub(crate) enum Outcome {
     Written,
     Present,
@@ -121,7 +122,7 @@ struct RestoreCounters<'a> {
 impl RestoreCounters<'_> {
     /// Counts a finished write, and returns its size. A failed write aborts the restore of its
     /// bucket.
-    fn count(&mut self, done: Result<WriteCompletion, JoinError>) -> usize {
+    fn record_completion(&mut self, done: Result<WriteCompletion, JoinError>) -> usize {
         let done = done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         let restored = &mut self.restored;
         match done.outcome {
@@ -135,7 +136,7 @@ impl RestoreCounters<'_> {
                 }
             }
             Err(error) => {
-                self.fail(&done.target, &error);
+                self.record_bucket_failure(&done.target, &error);
                 return done.bytes;
             }
         }
@@ -145,7 +146,7 @@ impl RestoreCounters<'_> {
     }
 
     /// Records the first error of a bucket that may already have some keys.
-    fn fail(&mut self, target: &RestoreTarget, error: &Error) {
+    fn record_bucket_failure(&mut self, target: &RestoreTarget, error: &Error) {
         let time = &self.time;
         let source = &target.source;
         self.restored
@@ -243,12 +244,12 @@ pub async fn restore(
         while (writing.len() >= IN_FLIGHT_MAX || bytes_in_flight + bytes > BYTES_IN_FLIGHT_MAX)
             && let Some(done) = writing.join_next().await
         {
-            bytes_in_flight -= tally.count(done);
+            bytes_in_flight -= tally.record_completion(done);
         }
         if tally.has_failed(&found.at.bucket) {
             continue;
         }
-        rate_limit.spend(bytes as u64).await;
+        rate_limit.acquire(bytes as u64).await;
         bytes_in_flight += bytes;
         let target = Arc::clone(&targets[&found.at.bucket]);
         let client = client.clone();
@@ -267,15 +268,16 @@ pub async fn restore(
             }
         });
         while let Some(done) = writing.try_join_next() {
-            bytes_in_flight -= tally.count(done);
+            bytes_in_flight -= tally.record_completion(done);
         }
     }
     while let Some(done) = writing.join_next().await {
-        tally.count(done);
+        tally.record_completion(done);
     }
     tally.restored.damage = keys.damaged.iter().map(CorruptFile::new).collect();
     let ended_ms = repository.now_ms();
-    // Restore credentials before deleting the markers, so that a failure here can be resumed.
+    // Restore credentials before deleting the CRDT start markers, so that the restore can be
+    // resumed if this step fails.
     if options.credentials {
         match restore_credentials(client, repository, manifest).await {
             Ok(began_ms) => tally.restored.credentials_ms = Some(began_ms),
@@ -303,11 +305,12 @@ pub async fn restore(
                  not merged if they already existed"
             ));
         }
-        // An incomplete restore keeps its markers, so that it can be resumed after a repair.
+        // An incomplete restore keeps its CRDT start markers, so that it can be resumed once the
+        // cause is fixed.
         if is_complete && let Err(error) = crdts.end(client).await {
             let error =
                 Error::cluster(format!("failed to finish restoring bucket '{name}'"))(error);
-            tally.fail(target, &error);
+            tally.record_bucket_failure(target, &error);
         }
     }
     tally.restored.remarks = remarks.into_vec();

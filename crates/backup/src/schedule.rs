@@ -26,8 +26,9 @@ const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// How long a node keeps warning after the latest backup has disappeared.
 const MISSING_WARNING_DURATION: Duration = Duration::from_secs(24 * 3600);
 
-/// The pauses after consecutive partial backups. After the last one, the normal interval applies
-/// until a backup is complete, because a bucket may fail permanently and each retry scans all keys.
+/// The retry delays after consecutive partial backups. Once they are exhausted, the normal interval
+/// applies until a backup is complete, because a bucket may fail permanently and each retry scans
+/// all keys.
 const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_secs(300),
     Duration::from_secs(600),
@@ -42,9 +43,9 @@ const NAMED_MAX: usize = 5;
 pub struct Schedule {
     /// The time between the starts of consecutive backups.
     interval: Duration,
-    /// Which backups to keep. `None` for all.
+    /// The retention policy. `None` keeps all backups.
     keep: Option<RetentionPolicy>,
-    /// The result of the last poll. `None` before the first.
+    /// The latest backup as of the last poll. `None` before the first poll.
     seen: Option<LatestBackup>,
     /// The unfinished backup's last save time, and the monotonic time when this node first saw that
     /// value.
@@ -62,7 +63,8 @@ struct LatestBackup {
     backup: Option<(u64, u64)>,
     /// The buckets that the backup lacks.
     missing: Vec<String>,
-    /// For a partial backup, the number of the first of the consecutive partial backups.
+    /// If the backup is partial, the backup number at which the current streak of partial backups
+    /// began.
     first_partial: Option<u64>,
     /// The backup's age at the monotonic time `aged_at`. Its start may precede that clock's origin.
     age: Duration,
@@ -83,7 +85,7 @@ pub enum ScheduleDecision {
 }
 
 impl Schedule {
-    /// A schedule that has seen no backup yet.
+    /// Creates a schedule that has not polled the repository yet.
     #[must_use]
     pub fn new(interval: Duration, keep: Option<RetentionPolicy>) -> Schedule {
         Schedule {
@@ -104,7 +106,7 @@ impl Schedule {
         Some(seen.age_at(repository.shared_clock().elapsed()))
     }
 
-    /// The buckets that the latest backup lacks, whichever node has made it.
+    /// Returns the buckets missing from the latest backup, regardless of which node created it.
     #[must_use]
     pub fn missing_buckets(&self) -> &[String] {
         self.seen.as_ref().map_or(&[], |seen| &seen.missing)

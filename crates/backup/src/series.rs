@@ -10,10 +10,11 @@ use crate::error::Error;
 use crate::manifest::Manifest;
 use crate::retries::RetryState;
 
-/// The key in the system bucket. Concurrent first backups leave siblings, which are all valid.
+/// The system bucket key that stores the series id. Concurrent first backups leave siblings, which
+/// are all valid ids.
 const SERIES_KEY: &str = "backup-series";
 
-/// Attempts to store a new id, which take a few seconds in total.
+/// The maximum number of attempts to store a new series id. They take a few seconds in total.
 const CREATE_ATTEMPTS_MAX: u32 = 6;
 
 /// Returns the series id for the backup after `latest`.
@@ -22,7 +23,7 @@ const CREATE_ATTEMPTS_MAX: u32 = 6;
 /// rejects writes still needs its backup, and the next backup tries again.
 ///
 /// # Errors
-/// If the cluster lacks the id of `latest`, or cannot read it.
+/// If the cluster does not store the series id of `latest`, or the id cannot be read.
 pub(crate) async fn series_id(
     client: &Client,
     latest: Option<&Manifest>,
@@ -81,7 +82,7 @@ async fn read_or_create_id(client: &Client) -> Result<String, ClientError> {
         return Ok(id);
     }
     let id = format!("{:032x}", rand::random::<u128>());
-    // The empty context keeps the id of a concurrent backup as a sibling.
+    // Write with an empty context, so that a concurrent backup's series id survives as a sibling.
     client
         .bucket(CLUSTER_BUCKET)
         .put(SERIES_KEY, id.clone())

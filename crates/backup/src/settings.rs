@@ -6,7 +6,7 @@ use quorate_protocol::{BucketDescription, PROPERTIES, Quorum};
 use quorate_ring::Layout;
 
 /// Returns the properties of a bucket as a manifest stores them.
-pub(crate) fn properties_of(bucket: &BucketDescription) -> Vec<(String, String)> {
+pub(crate) fn bucket_properties(bucket: &BucketDescription) -> Vec<(String, String)> {
     bucket
         .properties()
         .into_iter()
@@ -38,12 +38,12 @@ fn omitted_value(name: &str) -> &'static str {
 }
 
 /// Lists the properties of `bucket` that differ from `saved`, such as `w=all instead of 3`.
-pub(crate) fn differences(
+pub(crate) fn describe_differences(
     saved: &[(String, String)],
     bucket: &BucketDescription,
 ) -> Option<String> {
-    let current = properties_of(bucket);
-    // Backups and exports list all properties. Other imports may name only those that they need.
+    let current = bucket_properties(bucket);
+    // Backups and exports list all properties, but other import files may list only some.
     let is_complete = ["kind", "n", "r", "w"]
         .iter()
         .all(|name| property(saved, name).is_some());
@@ -73,7 +73,7 @@ pub(crate) fn overlap_warning(
     if bucket.consistency.is_linearizable() {
         return None;
     }
-    let current = properties_of(bucket);
+    let current = bucket_properties(bucket);
     let before = ReplicaCounts::new(saved, saved_machines)?;
     let after = ReplicaCounts::new(&current, &machines_per_region(layout))?;
     let is_lost = |old: &[usize], new: &[usize]| {
@@ -98,14 +98,14 @@ pub(crate) fn overlap_warning(
 
 /// The number of replicas in each region of a bucket.
 struct ReplicaCounts {
-    /// With the current number of machines per region.
+    /// The replica counts with the current number of machines per region.
     actual: Vec<usize>,
-    /// With at least `n` machines per region.
+    /// The replica counts once every region has at least `n` machines.
     full: Vec<usize>,
 }
 
 impl ReplicaCounts {
-    /// Assumes one region with `n` machines if the machines are unknown.
+    /// Computes the replica counts. If `machines` is empty, assumes one region with `n` machines.
     fn new(properties: &[(String, String)], machines: &BTreeMap<String, usize>) -> Option<Self> {
         let n: usize = property(properties, "n")?.parse().ok()?;
         let regions = property(properties, "regions");

@@ -23,7 +23,7 @@ pub(crate) struct RestoreTarget {
     pub(crate) keys: u64,
     /// Whether a put with an empty context keeps the existing values as siblings.
     pub(crate) keeps_siblings: bool,
-    /// `None` unless the bucket holds counters, sets or maps.
+    /// The restorer for a bucket of counters, sets or maps. `None` for other bucket kinds.
     pub(crate) crdts: Option<CrdtRestorer>,
 }
 
@@ -113,8 +113,9 @@ async fn create_target(
     }
 }
 
-/// Reports a changed home region, and how to move it back if the bucket has replicas there.
-/// The restore does not move it, because that is a layout change and affects other buckets.
+/// Returns a notice if the bucket's home region differs from the backup's, with a hint on moving it
+/// back if the bucket has replicas in the old home region. The restore does not change the home
+/// region, because that is a layout change and affects other buckets.
 fn home_remark(
     client: &Client,
     bucket: &BucketManifest,

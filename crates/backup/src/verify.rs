@@ -39,7 +39,10 @@ pub struct VerifyReport {
 
 impl VerifyReport {
     /// The damaged and missing files of one backup.
-    pub fn damage_of<'a>(&'a self, backup: &'a Manifest) -> impl Iterator<Item = &'a CorruptFile> {
+    pub fn damaged_files<'a>(
+        &'a self,
+        backup: &'a Manifest,
+    ) -> impl Iterator<Item = &'a CorruptFile> {
         self.damage
             .iter()
             .filter(move |damage| backup.files().any(|file| file.path == damage.file))

@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::settings::{differences, property};
+use crate::settings::{describe_differences, property};
 
 /// The maximum number of times per day that a key with counters can be deleted and imported again.
 const ROUNDS_MAX: u8 = 100;
@@ -128,7 +128,10 @@ impl BackupPayload {
 
 /// Whether the `stored` values of a key are exactly the `expected` ones, in any order.
 #[must_use]
-pub fn has_exactly(expected: &[StoredValue], stored: impl Iterator<Item = StoredValue>) -> bool {
+pub fn has_same_values(
+    expected: &[StoredValue],
+    stored: impl Iterator<Item = StoredValue>,
+) -> bool {
     let mut stored: Vec<StoredValue> = stored.collect();
     for value in expected {
         match stored.iter().position(|s| s == value) {
@@ -139,8 +142,8 @@ pub fn has_exactly(expected: &[StoredValue], stored: impl Iterator<Item = Stored
     stored.is_empty()
 }
 
-/// Converts a stored expiry time for a write. A value without one never expires, even if its bucket
-/// has a `ttl`.
+/// Converts a stored expiry time for a write. A value without an expiry time never expires, even if
+/// its bucket has a `ttl`.
 pub(crate) fn expiry_spec(expires_ms: Option<u64>) -> ExpirySpec {
     expires_ms.map_or(ExpirySpec::Unlimited, ExpirySpec::Until)
 }
@@ -177,7 +180,7 @@ pub async fn replace_values(
     let fetched = bucket.get(key).timeout(timeout).await?;
     let (siblings, context) = fetched.map(|found| (found.siblings, found.context)).unzip();
     let siblings = siblings.into_iter().flatten().map(StoredValue::from);
-    if has_exactly(values, siblings) {
+    if has_same_values(values, siblings) {
         return Ok(false);
     }
     bucket
@@ -257,7 +260,7 @@ pub async fn change_crdt(
         if operation.uses_context() {
             change = change.context(context);
         }
-        if operation.counts() {
+        if operation.increments_counter() {
             let mut id = blake3::Hasher::new();
             id.update(&[round]);
             id.update(&operation.encode());
@@ -293,7 +296,7 @@ fn is_rejected<T>(result: &Result<T, Error>, kind: RejectionKind) -> bool {
 /// Checks the response to a Redis restore command. If the value exceeds a limit, the request itself
 /// succeeds, and the error is in the Redis reply.
 fn check_redis_reply(response: Response) -> Result<(), String> {
-    let replies = match response.of_key() {
+    let replies = match response.into_key_response() {
         Ok(KeyResponse::Replies(replies)) => Reply::decode(&replies).unwrap_or_default(),
         _ => Vec::new(),
     };
@@ -409,7 +412,7 @@ impl PreparedBucket {
 
     fn existing(description: BucketDescription, requested: &[(String, String)]) -> Self {
         let name = &description.name;
-        let remark = differences(requested, &description).map(|changes| {
+        let remark = describe_differences(requested, &description).map(|changes| {
             format!("bucket '{name}' has different properties in this cluster: {changes}")
         });
         PreparedBucket {
@@ -429,8 +432,8 @@ pub(crate) async fn prepare_bucket(
     if !existing.created {
         let defaults = existing.properties();
         let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
-        // Always send the regions. Otherwise the bucket inherits its keyspace's, which may include
-        // more.
+        // Always send the region list. Otherwise the bucket inherits its keyspace's list, which may
+        // include more regions.
         let differing = properties
             .iter()
             .map(|(name, text)| (&**name, &**text))
@@ -439,7 +442,7 @@ pub(crate) async fn prepare_bucket(
         match client.bucket(name).manage(create_action(changes)).await {
             Ok(created) => return Ok(PreparedBucket::created(created, properties)),
             Err(error) => {
-                // Another client may have created it in the meantime.
+                // Another client may have created the bucket in the meantime.
                 existing = describe(client, name).await?;
                 if !existing.created {
                     let error = with_keyspace_hint(error, name, properties);
@@ -476,7 +479,7 @@ pub(crate) async fn ensure_writable(
 /// Returns a message that reports a bucket's creation, and how it differs from `properties`.
 fn creation_remark(created: &BucketDescription, properties: &[(String, String)]) -> String {
     let name = &created.name;
-    match differences(properties, created) {
+    match describe_differences(properties, created) {
         Some(changes) => format!("created bucket '{name}' with {changes}"),
         None => format!("created bucket '{name}'"),
     }
@@ -489,7 +492,7 @@ pub(crate) fn is_linearizable(properties: &[(String, String)]) -> bool {
         .any(|(name, text)| name == "consistency" && text == Consistency::Linearizable.name())
 }
 
-/// The properties that are quorums.
+/// The names of the bucket properties that specify quorums.
 const QUORUMS: [&str; 5] = ["r", "w", "pr", "pw", "dw"];
 
 /// Returns progressively relaxed property lists to try in turn, since only the cluster knows the
@@ -567,7 +570,8 @@ async fn create_with_relaxed_properties(
     if !has_kind || property(properties, "regions").is_some() || is_linearizable(properties) {
         return Err(error);
     }
-    let used = differences(properties, missing).unwrap_or_else(|| "default properties".to_owned());
+    let used = describe_differences(properties, missing)
+        .unwrap_or_else(|| "default properties".to_owned());
     Ok(PreparedBucket {
         description: missing.clone(),
         remark: Some(format!(

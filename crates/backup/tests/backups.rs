@@ -595,7 +595,7 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
     let path = destination.dir.path().to_str().unwrap();
     let other = Repository::open(path, Key::generate()).unwrap();
     assert!(BackupCatalog::load(&other).await.unwrap().all.is_empty());
-    let others = other.others().await.unwrap().unwrap();
+    let others = other.other_keys_warning().await.unwrap().unwrap();
     assert!(others.contains("different key"), "{others}");
     let options = CreateOptions::default();
     let progress = Progress::default();
@@ -804,7 +804,9 @@ async fn without_a_region_a_backup_is_partial() {
         assert_eq!(manifest.missing, ["far", "late"]);
         destination.prune("1d", true).await;
         let backups = BackupCatalog::load(&destination.repository).await.unwrap();
-        let last_copy = backups.latest_with(&manifest.cluster, "far").unwrap();
+        let last_copy = backups
+            .latest_with_bucket(&manifest.cluster, "far")
+            .unwrap();
         let new_cluster = Cluster::in_regions(&["us"]);
         let new = new_cluster.client();
         let options = RestoreOptions::default();

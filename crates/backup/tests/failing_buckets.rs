@@ -353,7 +353,9 @@ async fn partial_backups_displace_neither_a_complete_one_nor_a_last_copy() {
     assert_eq!(to.prune().await, [2, 4, 6]);
 
     let backups = BackupCatalog::load(&to.repository).await.unwrap();
-    let last_copy = backups.latest_with(&complete.cluster, "late").unwrap();
+    let last_copy = backups
+        .latest_with_bucket(&complete.cluster, "late")
+        .unwrap();
     assert_eq!(last_copy.number, 4);
     let restored = to.restore_with(&new, last_copy, &only("late")).await;
     assert_eq!(restored.keys, 1);

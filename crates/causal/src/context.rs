@@ -11,7 +11,7 @@ use crate::{Dot, DotRange, DotSet};
 /// removes only these dots.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Context {
-    /// In ascending order, without duplicates.
+    /// The dots with their ranges, in ascending order and without duplicates.
     ranges: Vec<DotRange>,
 }
 
@@ -98,8 +98,8 @@ impl ContextKey {
         }
     }
 
-    /// Identifies the secret without revealing it. Equal secrets have equal ids. Every context
-    /// contains this id.
+    /// Returns an id that identifies the cluster's secret without revealing it. Equal secrets have
+    /// equal ids. Every context contains this id.
     #[must_use]
     pub fn id(&self) -> u32 {
         u32::from_be_bytes(self.id)

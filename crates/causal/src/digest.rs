@@ -17,9 +17,9 @@ impl Digest {
         Digest([0; 16])
     }
 
-    /// Returns the digest of the same record if the values with these dots have no payload.
+    /// Adjusts a record's digest for the case that the values with these dots have no payload.
     #[must_use]
-    pub fn lacking(self, dots: &DotSet) -> Self {
+    pub fn without_payloads(self, dots: &DotSet) -> Self {
         if dots.is_empty() {
             return self;
         }
@@ -35,7 +35,7 @@ impl Digest {
     }
 
     /// Computes the digest of these dots, which must be distinct.
-    pub(crate) fn of<'a>(values: impl Iterator<Item = (Dot, &'a Expiry)>) -> Self {
+    pub(crate) fn from_dots<'a>(values: impl Iterator<Item = (Dot, &'a Expiry)>) -> Self {
         Digest::empty().plus(sum(values))
     }
 

@@ -63,13 +63,14 @@ impl fmt::Debug for Dot {
 pub struct DotRange {
     /// The dot.
     pub dot: Dot,
-    /// Every counter above this one and below the dot's own belongs to another key. Always less
-    /// than `dot.counter`.
+    /// The exclusive start of the range, always less than `dot.counter`. The actor used all
+    /// counters between `after` and `dot.counter` for other keys.
     pub after: u64,
 }
 
 impl DotRange {
-    /// A range that contains only the dot itself, for when the previous dot on the key is unknown.
+    /// Creates a range that contains only `dot`, for when the actor's previous dot on the key is
+    /// unknown.
     #[must_use]
     pub fn single(dot: Dot) -> Self {
         DotRange {

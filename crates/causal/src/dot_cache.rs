@@ -29,8 +29,8 @@ pub struct DotCache {
     entries_max: usize,
 }
 
-/// 96 bits of the BLAKE3 hash of an actor and a key. Among a billion entries, a lookup finds the
-/// wrong one less than once in 10¹⁹ times.
+/// 96 bits of the BLAKE3 hash of an actor and a key. With a billion cache entries, the probability
+/// that a lookup hits a colliding entry is below 10⁻¹⁹.
 type Hash = [u32; 3];
 
 impl DotCache {
@@ -60,7 +60,7 @@ impl DotCache {
         let hash = hash(key, dot);
         self.counters.insert(hash, dot.counter);
         if self.counters.len() > self.entries_max {
-            // The successor in hash order is effectively a random key.
+            // Evict the next entry in hash order, which is effectively a random key.
             match self.counters.range(hash..).nth(1) {
                 Some((&victim, _)) => self.counters.remove_entry(&victim),
                 None => self.counters.pop_first(),

@@ -5,8 +5,8 @@ use std::fmt;
 
 use crate::{Actor, Dot, DotRange};
 
-/// Fewer intervals than this are added or removed one by one. Larger sets take a single pass, to
-/// avoid quadratic time.
+/// The threshold below which a join or subtraction processes intervals one by one. Larger inputs
+/// are processed in a single pass, to avoid quadratic time.
 const FEW_INTERVALS: usize = 8;
 
 /// A set of counters, stored as disjoint intervals in ascending order. No two intervals touch.
@@ -271,8 +271,8 @@ impl DotSet {
         self.insert_interval(dot.actor, dot.counter, dot.counter)
     }
 
-    /// Adds a dot together with its whole range. Use this for tombstones only: a clock must not
-    /// claim counters that belong to other keys.
+    /// Adds a dot together with its whole range. Use this for tombstones only: a dot clock must not
+    /// claim the range's other counters, which belong to other keys.
     pub fn insert_range(&mut self, range: DotRange) -> bool {
         self.insert_interval(range.dot.actor, range.first(), range.dot.counter)
     }

@@ -18,8 +18,8 @@
 //! A record in which any value has an expiry time uses a separate format, so that other records do
 //! not pay for the feature. In that format, each payload length is followed by the expiry time: the
 //! number of times it was shortened, and its deadline plus 1 (0 if the value does not expire). A
-//! sibling that stores a CRDT's expiry time also has the CRDT's name, in the same form, and the
-//! time at which the expiry was first set.
+//! sibling that stores a CRDT's expiry time also has the CRDT's incarnation id, in the same form,
+//! and the time at which the expiry was first set.
 //!
 //! A record with many values, such as a set, is run-length encoded. After the number of siblings,
 //! it has each actor, the number of its values and, for each value:
@@ -58,7 +58,8 @@ const PLAIN: u8 = 1;
 const WITH_EXPIRIES: u8 = 2;
 /// Format of a record with at least [`MANY_VALUES`] values, none of which has an expiry time.
 const MANY: u8 = 3;
-/// Like [`MANY`], if at least one value has an expiry time.
+/// Format of a record with at least [`MANY_VALUES`] values, of which at least one has an expiry
+/// time.
 const MANY_WITH_EXPIRIES: u8 = 4;
 const MANY_VALUES: usize = 16;
 /// The bit of the first byte that is set if the record is self-contained.
@@ -77,7 +78,7 @@ impl Record {
         let mut out = BytesMut::with_capacity(
             payloads + 64 + self.live().len() * header_bytes + self.tombstones().actors() * 32,
         );
-        let has_expiries = self.live().iter().any(|s| s.expiry.has_any());
+        let has_expiries = self.live().iter().any(|s| s.expiry.ever_had_ttl());
         if self.live().len() >= MANY_VALUES {
             put_run_length_headers(&mut out, self.live(), has_expiries);
         } else {
@@ -137,7 +138,7 @@ impl Record {
     ///
     /// # Errors
     /// As [`Record::decode`], but only the part before the tombstones is checked.
-    pub fn digest_of(bytes: &[u8], at_ms: u64) -> Result<Digest, DecodeError> {
+    pub fn decode_digest(bytes: &[u8], at_ms: u64) -> Result<Digest, DecodeError> {
         let headers = Reader::new(bytes).headers()?;
         let expiries = ExpiryTable::new(headers.iter().filter(|h| h.len == 0).map(|h| &h.expiry));
         let is_expired = |header: &SiblingHeader| {
@@ -146,7 +147,7 @@ impl Record {
                 || expiries.get(name).at_ms().is_some_and(|end| end <= at_ms)
         };
         let visible = headers.iter().filter(|h| at_ms == 0 || !is_expired(h));
-        Ok(Digest::of(visible.map(|h| (h.range.dot, &h.expiry))))
+        Ok(Digest::from_dots(visible.map(|h| (h.range.dot, &h.expiry))))
     }
 
     /// Whether an encoded record has any value, expired or not. Reads only its first bytes.
@@ -180,7 +181,7 @@ impl Record {
     ///
     /// # Errors
     /// As [`Record::decode`], but only the part before the tombstones is checked.
-    pub fn expiries_of(bytes: &[u8]) -> Result<Vec<u64>, DecodeError> {
+    pub fn decode_expiry_times(bytes: &[u8]) -> Result<Vec<u64>, DecodeError> {
         if !matches!(
             Reader::new(bytes).format(),
             Ok(WITH_EXPIRIES | MANY_WITH_EXPIRIES)
@@ -348,7 +349,7 @@ fn put_dots(out: &mut BytesMut, dots: &DotSet) {
     }
 }
 
-/// Combines a dot with its range, given as the number of counters `before` the dot.
+/// Builds a dot range from a dot and the number of counters that the range covers `before` the dot.
 fn checked_range(dot: Dot, before: u64) -> Result<DotRange, DecodeError> {
     let after = dot
         .counter
@@ -466,7 +467,7 @@ impl<'a> Reader<'a> {
             MANY | MANY_WITH_EXPIRIES => self.run_length_headers(has_expiries)?,
             format => return Err(DecodeError::Format(format)),
         };
-        if has_expiries && !headers.iter().any(|h| h.expiry.has_any()) {
+        if has_expiries && !headers.iter().any(|h| h.expiry.ever_had_ttl()) {
             return Err(DecodeError::NotCanonical(
                 "missing expiry times in an expiring record",
             ));
@@ -503,7 +504,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the expiry of a sibling whose payload has `len` bytes.
     fn expiry(&mut self, len: u64) -> Result<Expiry, DecodeError> {
-        let mut expiry = Expiry::of_item(self.expiry_time()?);
+        let mut expiry = Expiry::for_item(self.expiry_time()?);
         if len == 0 {
             expiry.name = self.expiry_time()?;
             expiry.since_ms = self.varint()?;
@@ -520,7 +521,7 @@ impl<'a> Reader<'a> {
         let expiry = if is_explicit {
             self.expiry(len)?
         } else {
-            Expiry::of_item(time)
+            Expiry::for_item(time)
         };
         if is_explicit != (len == 0 || expiry.time != time) {
             return Err(DecodeError::NotCanonical("repeated or missing expiry time"));

@@ -16,6 +16,9 @@ const NEVER: u64 = u64::MAX;
 /// The expiry time of a value. The greater of two concurrent changes wins.
 ///
 /// The longer of two extensions therefore wins, and a shortening wins over an extension.
+///
+/// This type also serves as the *incarnation id* of a CRDT, which distinguishes successive values
+/// of one key. See [`Sibling::value_name`](crate::Sibling::value_name).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ExpiryTime {
     /// The number of times the TTL was shortened. Must be the first field, because `Ord` is
@@ -64,9 +67,10 @@ impl ExpiryTime {
         }
     }
 
-    /// Creates a CRDT name from a number of at least 1, instead of from the CRDT's first expiry
-    /// time. Such a CRDT expires only if its record has an [expiry
-    /// sibling](crate::Sibling::is_expiry).
+    /// Creates an incarnation id from a number of at least 1. An incarnation id distinguishes
+    /// successive CRDT values of one key, and is normally the value's first expiry time. A numbered
+    /// id has no deadline, so the value expires only if its record stores an expiry time in a
+    /// separate [sibling](crate::Sibling::is_expiry).
     #[must_use]
     pub fn numbered(number: u64) -> Self {
         ExpiryTime {
@@ -75,14 +79,16 @@ impl ExpiryTime {
         }
     }
 
-    /// The number of a [numbered](Self::numbered) name. `None` if the name is a first expiry time.
+    /// Returns the number that was passed to [`numbered`](Self::numbered). `None` if this
+    /// incarnation id is a CRDT's first expiry time instead.
     #[must_use]
     pub fn number(self) -> Option<u64> {
         (self.end_ms == NEVER && self.shortened > 0).then_some(self.shortened)
     }
 
-    /// Returns the name for a CRDT that gets its first TTL after its creation: the lowest numbered
-    /// name that is not `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
+    /// Returns the incarnation id for a CRDT that was created without a TTL and now gets one: the
+    /// lowest numbered id that is not `used`. See
+    /// [`Sibling::value_name`](crate::Sibling::value_name).
     #[must_use]
     pub fn first_unused_name(used: impl Fn(ExpiryTime) -> bool) -> Self {
         let mut names = (1..).map(ExpiryTime::numbered);
@@ -95,10 +101,11 @@ impl ExpiryTime {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Expiry {
     pub(crate) time: ExpiryTime,
-    /// For a sibling that stores a CRDT's expiry time: the name of that CRDT.
+    /// For a sibling that stores a CRDT's expiry time: the incarnation id of that CRDT, which the
+    /// CRDT's items store too.
     pub(crate) name: ExpiryTime,
-    /// For a sibling that stores a CRDT's expiry time: when it was first set, in milliseconds since
-    /// the Unix epoch. Otherwise 0.
+    /// For a sibling that stores a CRDT's expiry time: when the CRDT first got a TTL, in
+    /// milliseconds since the Unix epoch. 0 for other siblings.
     pub(crate) since_ms: u64,
 }
 
@@ -107,22 +114,23 @@ impl Expiry {
     /// Unix epoch, or `None` if the value does not expire.
     #[must_use]
     pub fn first(at_ms: Option<u64>) -> Self {
-        Expiry::of_item(ExpiryTime::new(at_ms))
+        Expiry::for_item(ExpiryTime::new(at_ms))
     }
 
-    /// The expiry of an item that belongs to the CRDT with this name.
+    /// Creates the expiry metadata for an item of the CRDT whose incarnation id is `name`.
     #[must_use]
-    pub fn of_item(name: ExpiryTime) -> Self {
+    pub fn for_item(name: ExpiryTime) -> Self {
         Expiry {
             time: name,
             ..Expiry::default()
         }
     }
 
-    /// Creates the expiry for the [expiry sibling](crate::Sibling::is_expiry) of the CRDT `name`.
-    /// `since_ms` is when that CRDT first got an expiry time.
+    /// Creates the metadata for the [sibling](crate::Sibling::is_expiry) that stores a CRDT's
+    /// expiry time. `name` is the CRDT's incarnation id, and `since_ms` is when the CRDT first got
+    /// a TTL.
     #[must_use]
-    pub fn of_value(name: ExpiryTime, time: ExpiryTime, since_ms: u64) -> Self {
+    pub fn for_whole_value(name: ExpiryTime, time: ExpiryTime, since_ms: u64) -> Self {
         Expiry {
             time,
             name,
@@ -136,7 +144,8 @@ impl Expiry {
         self.since_ms
     }
 
-    /// The expiry time. For a CRDT item, the record's expiry sibling overrides it, if there is one.
+    /// Returns the sibling's expiry time. For a CRDT item, the record may store an expiry time for
+    /// the whole CRDT, which overrides this one.
     #[must_use]
     pub fn time(&self) -> ExpiryTime {
         self.time
@@ -149,21 +158,22 @@ impl Expiry {
         self.time.at_ms()
     }
 
-    /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_expiry` is true for a sibling
-    /// that stores a CRDT's expiry time.
+    /// Returns the incarnation id of the CRDT to which the sibling belongs. `is_expiry` is true for
+    /// a sibling that stores a CRDT's expiry time. See
+    /// [`Sibling::value_name`](crate::Sibling::value_name).
     pub(crate) fn value_name(&self, is_expiry: bool) -> ExpiryTime {
         if is_expiry { self.name } else { self.time }
     }
 
     /// Whether the value has, or ever had, an expiry time.
     #[must_use]
-    pub fn has_any(&self) -> bool {
+    pub fn ever_had_ttl(&self) -> bool {
         *self != Expiry::default()
     }
 
     /// Whether the deadline has passed at time `at_ms`.
     #[must_use]
-    pub fn is_over(&self, at_ms: u64) -> bool {
+    pub fn is_expired(&self, at_ms: u64) -> bool {
         self.at_ms().is_some_and(|end| end <= at_ms)
     }
 
@@ -176,7 +186,8 @@ impl Expiry {
     pub(crate) fn merge(&mut self, other: &Expiry) -> bool {
         let before = *self;
         self.time = self.time.max(other.time);
-        // Correct replicas agree on `name` and `since_ms`.
+        // Correct replicas agree on `name` and `since_ms`, so taking the maximum normally changes
+        // nothing.
         self.name = self.name.max(other.name);
         self.since_ms = self.since_ms.max(other.since_ms);
         *self != before
@@ -186,7 +197,8 @@ impl Expiry {
 /// An index of the CRDT expiry times in one record, so that a single pass over the record finds
 /// each item's deadline.
 pub(crate) struct ExpiryTable {
-    /// Keyed by CRDT name. If a name has several concurrent expiry times, the greatest wins.
+    /// The expiry time of each CRDT, keyed by incarnation id. Of several concurrent expiry times,
+    /// the greatest wins.
     by_name: BTreeMap<ExpiryTime, ExpiryTime>,
 }
 
@@ -200,8 +212,8 @@ impl ExpiryTable {
         ExpiryTable { by_name }
     }
 
-    /// Returns the expiry time of the CRDT `name`. Without an entry, the name itself is the expiry
-    /// time.
+    /// Returns the expiry time of the CRDT whose incarnation id is `name`. If the table has no
+    /// entry, the result is the id itself, which is the CRDT's first expiry time.
     pub(crate) fn get(&self, name: ExpiryTime) -> ExpiryTime {
         self.by_name.get(&name).copied().unwrap_or(name)
     }

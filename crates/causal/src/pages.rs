@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Actor, DecodeError, Dot, DotSet, DotView, IntervalSet, Reader};
 
-/// The default size above which a page is split. A node writes a page for each dot that it adds, so
-/// with larger pages, replicating a key would write more bytes than a put does. Smaller pages would
-/// need more memory per gap than the current four bytes or so.
+/// The default size above which a page is split, in bytes. A node rewrites a page for each dot that
+/// it adds, so with larger pages, replicating a key would write more bytes than a put does. Smaller
+/// pages would raise the memory cost per gap, which is currently about four bytes.
 pub const PAGE_BYTES_MAX: usize = 80;
 
 /// Identifies a page by its actor and its first counter. An actor's first page uses counter 0.
@@ -35,7 +35,8 @@ pub type PageId = (Actor, u64);
 /// ```
 #[derive(Clone, Debug)]
 pub struct PagedDotSet {
-    /// Invariant: no page is empty, and there is a gap between any two pages.
+    /// The pages of each actor. Invariant: no page is empty, and there is a gap between the
+    /// counters of any two pages.
     actors: BTreeMap<Actor, Pages>,
     changed: BTreeSet<PageId>,
     page_bytes_max: usize,
@@ -85,7 +86,7 @@ impl PagedDotSet {
             self.changed.insert((actor, page_start));
         }
         joined.insert(first, last);
-        self.store((actor, start), &joined);
+        self.store_or_split_page((actor, start), &joined);
         true
     }
 
@@ -99,13 +100,13 @@ impl PagedDotSet {
     }
 
     /// Stores these intervals as one page, or splits them recursively if they do not fit.
-    fn store(&mut self, id: PageId, intervals: &IntervalSet) {
+    fn store_or_split_page(&mut self, id: PageId, intervals: &IntervalSet) {
         let (actor, start) = id;
         let page = intervals.encode();
         if page.len() > self.page_bytes_max && intervals.len() > 1 {
             let (left, middle, right) = intervals.split_in_half();
-            self.store((actor, start), &left);
-            return self.store((actor, middle), &right);
+            self.store_or_split_page((actor, start), &left);
+            return self.store_or_split_page((actor, middle), &right);
         }
         let pages = self.actors.entry(actor).or_default();
         pages.insert(start, page[..].into());
@@ -150,7 +151,8 @@ impl PagedDotSet {
         }
     }
 
-    /// A page, as an encoded [`IntervalSet`]. `None` if there is no such page.
+    /// Returns the page with this id as an encoded [`IntervalSet`]. `None` if there is no such
+    /// page.
     #[must_use]
     pub fn page(&self, id: PageId) -> Option<&[u8]> {
         let (actor, start) = id;
@@ -173,7 +175,7 @@ impl PagedDotSet {
         all
     }
 
-    /// A copy of the whole set.
+    /// Copies the whole set into an unpaged [`DotSet`].
     #[must_use]
     pub fn to_set(&self) -> DotSet {
         let mut all = DotSet::new();

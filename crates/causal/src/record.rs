@@ -38,17 +38,18 @@ impl Sibling {
         self.payload.is_empty()
     }
 
-    /// The name of the CRDT to which this sibling belongs, which is the CRDT's first expiry time.
-    /// The name keeps a delayed item from becoming part of a newer value of the key.
+    /// Returns the incarnation id of the CRDT to which this sibling belongs. The id is the CRDT's
+    /// first expiry time, and keeps a delayed item from becoming part of a newer value of the key.
     ///
-    /// If the CRDT was created without an expiry time, its items get a new name when a client sets
-    /// one. The choice is deterministic, because several nodes may make it concurrently.
+    /// If the CRDT was created without an expiry time, its items get a new id when a client sets
+    /// one. The new id is deterministic, because several nodes may choose it concurrently.
     #[must_use]
     pub fn value_name(&self) -> ExpiryTime {
         self.expiry.value_name(self.is_expiry())
     }
 
-    /// Whether the data of the value was deleted, because every clock had passed its expiry time.
+    /// Whether the value's data was deleted, which happens once all clocks have passed its expiry
+    /// time.
     #[must_use]
     pub fn has_no_data(&self) -> bool {
         *self.payload == *NO_DATA
@@ -59,7 +60,7 @@ impl Sibling {
     /// [`Record::expired`], which applies the expiry time of the whole record.
     #[must_use]
     pub fn is_expired(&self, at_ms: u64) -> bool {
-        self.has_no_data() || self.expiry.is_over(at_ms)
+        self.has_no_data() || self.expiry.is_expired(at_ms)
     }
 
     /// Merges another replica's version of this sibling. Returns whether this changed anything.
@@ -96,11 +97,12 @@ impl Sibling {
 /// self-contained only if it has the same dots as an input that is.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Record {
-    /// In ascending order of the dots, without duplicates. Invariant: no dot of a live value is in
-    /// `tombstones`.
+    /// The live values in ascending dot order, without duplicates. Invariant: no dot of a live
+    /// value is in `tombstones`.
     live: Vec<Sibling>,
     tombstones: DotSet,
-    /// Invariant: only set if the record has both values and tombstones.
+    /// See [`Record::is_self_contained`]. Invariant: only set if the record has both values and
+    /// tombstones.
     is_self_contained: bool,
 }
 
@@ -114,7 +116,8 @@ pub struct MergeOutcome {
     /// Whether the record gained tombstones.
     pub gained_tombstones: bool,
     /// Whether an existing sibling got a new expiry time or had its data restored, or the record
-    /// became self-contained. Between correct replicas, a dot range never changes.
+    /// became self-contained. A sibling's dot range never changes in a merge between correct
+    /// replicas.
     pub altered: bool,
     /// The dots of incoming values that were rejected, because this replica has already seen them
     /// and they are no longer live here. They are either delayed duplicates of removed values, or
@@ -170,16 +173,17 @@ impl Record {
     }
 
     /// Marks the record as [self-contained](Record::is_self_contained), if it has both values and
-    /// tombstones. Call this only for the record of a write whose values no replica has yet.
+    /// tombstones. Call this only on the delta of a new write, before any replica has stored its
+    /// values.
     #[must_use]
     pub fn into_self_contained(mut self) -> Self {
         self.is_self_contained = !self.live.is_empty() && !self.tombstones.is_empty();
         self
     }
 
-    /// Whether the write that created these values also carried all of these tombstones. Every
-    /// replica with the same values then has the tombstones too, or has purged them, so they need
-    /// no garbage collection (rule R14).
+    /// Whether the write that created the record's values also carried all of the record's
+    /// tombstones. Every replica with the same values then has the tombstones too, or has purged
+    /// them, so they need no garbage collection (rule R14).
     #[must_use]
     pub fn is_self_contained(&self) -> bool {
         self.is_self_contained
@@ -198,7 +202,8 @@ impl Record {
         dots.all(|dot| self.tombstones.contains(dot))
     }
 
-    /// A copy in which the payload of the value with this dot has at most `len` bytes.
+    /// Returns a copy of the record in which the payload of the value `dot` is truncated to `len`
+    /// bytes.
     #[must_use]
     pub fn truncated(&self, dot: Dot, len: usize) -> Record {
         let mut copy = self.clone();
@@ -234,7 +239,8 @@ impl Record {
         })
     }
 
-    /// The tombstones: removed dots that some replica may not know about yet.
+    /// Returns the tombstones: the dots of removed values, kept because some replica may not know
+    /// about the removal yet.
     #[must_use]
     pub fn tombstones(&self) -> &DotSet {
         &self.tombstones
@@ -246,7 +252,7 @@ impl Record {
         self.live.is_empty() && self.tombstones.is_empty()
     }
 
-    /// The context for a response that shows all live values (rule R8).
+    /// Returns the causal context for a response that contains all live values (rule R8).
     #[must_use]
     pub fn context(&self) -> Context {
         Context::new(self.live.iter().map(|s| s.range))
@@ -257,7 +263,7 @@ impl Record {
     /// Tombstones are left out, as they are in Merkle trees (rule R14).
     #[must_use]
     pub fn digest(&self) -> Digest {
-        Digest::of(self.live.iter().map(|s| (s.range.dot, &s.expiry)))
+        Digest::from_dots(self.live.iter().map(|s| (s.range.dot, &s.expiry)))
     }
 
     /// Returns the delta of a write: tombstones for the dots of `context` and, for a put, the new
@@ -492,7 +498,7 @@ impl Record {
                 }
             }
         }
-        // The new siblings are at the end now.
+        // The new siblings were appended, so the vector may no longer be sorted by dot.
         let is_sorted = |s: &[Sibling]| s.is_sorted_by(|a, b| a.range.dot < b.range.dot);
         if is_sorted(&self.live[known.saturating_sub(1)..]) {
             return;
@@ -515,15 +521,15 @@ impl Record {
         }
     }
 
-    /// The siblings that store expiry times of the whole record (see [`Sibling::is_expiry`]). There
-    /// are several if nodes have set one at the same time.
+    /// Returns the siblings that store an expiry time for the whole record (see
+    /// [`Sibling::is_expiry`]). There are several if nodes have set the expiry time concurrently.
     pub fn expiries(&self) -> impl Iterator<Item = &Sibling> {
         self.live.iter().filter(|s| s.is_expiry())
     }
 
     /// Iterates over the live siblings with their deadlines, in milliseconds since the Unix epoch.
     /// `None` means that a sibling does not expire.
-    pub fn ends(&self) -> impl Iterator<Item = (&Sibling, Option<u64>)> {
+    pub fn live_with_deadlines(&self) -> impl Iterator<Item = (&Sibling, Option<u64>)> {
         let expiries = ExpiryTable::new(self.expiries().map(|s| &s.expiry));
         self.live
             .iter()
@@ -533,7 +539,7 @@ impl Record {
     /// The dots, with their ranges, of the values that have expired at time `at_ms`, in
     /// milliseconds since the Unix epoch.
     pub fn expired(&self, at_ms: u64) -> impl Iterator<Item = DotRange> + '_ {
-        self.ends()
+        self.live_with_deadlines()
             .filter(move |(s, end)| s.has_no_data() || end.is_some_and(|end| end <= at_ms))
             .map(|(s, _)| s.range)
     }
@@ -571,10 +577,10 @@ impl Record {
         Record::from_sorted(live, other.tombstones.uncovered(&self.tombstones))
     }
 
-    /// Returns the read repair for a replica that replied with `stale`: everything that it
-    /// [lacks](Record::missing_in) of `self`, which is the merge of all `replies`. A value from a
-    /// self-contained reply comes with all tombstones of that reply, because the replica may lose
-    /// some of them before the repair arrives (rule R14).
+    /// Returns the read repair for a replica whose reply was `stale`. `self` is the merge of all
+    /// `replies`, and the repair has everything in it that the replica [lacks](Record::missing_in).
+    /// A value from a self-contained reply comes with all tombstones of that reply, because the
+    /// replica may lose some of them before the repair arrives (rule R14).
     #[must_use]
     pub fn read_repair_for<'a>(
         &self,
@@ -595,8 +601,8 @@ impl Record {
     }
 }
 
-/// The position of a dot among sorted siblings. Tries `next` before a binary search, and then
-/// advances it past the dot.
+/// Returns the index of a dot among sorted siblings. Checks the index `next` before falling back to
+/// a binary search, and then advances `next` past the dot.
 fn seek(live: &[Sibling], dot: Dot, next: &mut usize) -> Option<usize> {
     let found = match live.get(*next) {
         Some(sibling) if sibling.range.dot == dot => Ok(*next),

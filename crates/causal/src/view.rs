@@ -29,7 +29,7 @@ pub trait DotView: fmt::Debug {
     }
 
     /// The intersection of this set and `dots`.
-    fn among(&self, dots: &DotSet) -> DotSet {
+    fn intersect_with(&self, dots: &DotSet) -> DotSet {
         let mut both = DotSet::new();
         for (actor, intervals) in dots.iter() {
             for (mut first, last) in intervals.iter() {
@@ -84,7 +84,7 @@ impl DotView for DotSet {
     }
 }
 
-/// `None` is the empty set.
+/// An optional set, in which `None` represents the empty set.
 impl<T: DotView> DotView for Option<T> {
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
         self.as_ref()?.next_interval(actor, from)

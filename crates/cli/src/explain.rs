@@ -25,7 +25,7 @@ pub(crate) fn report<T>(
     if format == Format::Table
         && let Some(explanation) = &explanation
     {
-        output::remark(&text(explanation));
+        output::remark(&format_explanation(explanation));
     }
     match (result, explanation) {
         (Ok(result), explanation) => Ok((result, explanation)),
@@ -51,7 +51,7 @@ pub(crate) fn with_explanation(mut document: Json, explanation: Option<&Explanat
 }
 
 /// Formats an explanation as text.
-fn text(explanation: &Explanation) -> String {
+fn format_explanation(explanation: &Explanation) -> String {
     let mut lines = vec![format!(
         "coordinated by {} in {}, partition {}, layout version {}; required: {}",
         explanation.coordinator,
@@ -98,7 +98,7 @@ fn text(explanation: &Explanation) -> String {
             row(
                 format_elapsed(step.at_us),
                 &step.description,
-                dots(&step.dots),
+                format_dots(&step.dots),
                 step.tombstone_intervals,
             );
         }
@@ -116,7 +116,7 @@ fn text(explanation: &Explanation) -> String {
     lines.join("\n")
 }
 
-fn dots(dots: &[String]) -> String {
+fn format_dots(dots: &[String]) -> String {
     if dots.is_empty() {
         "-".to_owned()
     } else {
@@ -177,7 +177,7 @@ mod tests {
             keyspace: DEFAULT_KEYSPACE_NAME.to_owned(),
             ..Explanation::default()
         };
-        let text = text(&explanation);
+        let text = format_explanation(&explanation);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn an_explanation_names_the_keyspace_and_its_home() {
-        let text = text(&Explanation {
+        let text = format_explanation(&Explanation {
             keyspace: "shop".to_owned(),
             home: Some("eu".to_owned()),
             ..Explanation::default()

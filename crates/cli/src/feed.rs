@@ -67,7 +67,7 @@ where
     let roots = Arc::new(roots);
     let counted = spawn_blocking({
         let roots = roots.clone();
-        move || count(&roots, value_bytes_max)
+        move || count_files_and_bytes(&roots, value_bytes_max)
     });
     let (files, bytes) = counted.await.map_err(Failure::new)?;
     let mut progress = RunProgress::start("files", Some(files), Some(bytes));
@@ -106,7 +106,7 @@ where
 }
 
 /// Counts the files and bytes under `roots`. Used only for the progress display.
-fn count(roots: &[SourceDirectory], value_bytes_max: u64) -> (u64, u64) {
+fn count_files_and_bytes(roots: &[SourceDirectory], value_bytes_max: u64) -> (u64, u64) {
     let files = Walk::new(roots, value_bytes_max).filter_map(|entry| match entry {
         WalkEntry::File { size, .. } => Some(size),
         _ => None,
@@ -134,7 +134,7 @@ fn read_all(
                 let Ok(share) = handle.block_on(budget.clone().acquire_many_owned(kib)) else {
                     return;
                 };
-                match read(&path, value_bytes_max) {
+                match read_bounded(&path, value_bytes_max) {
                     Ok(Some(data)) => ReadResult::LoadedFile(LoadedFile {
                         key,
                         path,
@@ -153,7 +153,7 @@ fn read_all(
 }
 
 /// Reads a file. Returns `None` if it has grown beyond `max` bytes since the walk found it.
-fn read(path: &Path, max: u64) -> io::Result<Option<Bytes>> {
+fn read_bounded(path: &Path, max: u64) -> io::Result<Option<Bytes>> {
     let mut data = Vec::new();
     File::open(path)?
         .take(max.saturating_add(1))

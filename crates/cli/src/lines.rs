@@ -6,9 +6,10 @@ use std::thread::JoinHandle;
 
 use tokio::sync::mpsc;
 
-/// A batch is sent when it has this many lines or bytes. Sending single lines would cost more in
-/// thread wake-ups than in reading.
+/// The maximum number of lines per batch. Sending single lines would cost more in thread wake-ups
+/// than in reading.
 const BATCH_LINES: usize = 256;
+/// A batch is also sent once it has this many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// A line without its line break.

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 /// Starts logging the events that match `filter`.
 pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
-    let log = tracing_subscriber::registry().with(parse(filter)?);
+    let log = tracing_subscriber::registry().with(parse_filter(filter)?);
     let lines = fmt::layer().with_writer(|| SanitizedStderr);
     match format {
         LogFormat::Text => log.with(lines.with_ansi(stderr().is_terminal())).init(),
@@ -84,7 +84,7 @@ fn replace_after(
 
 /// Parses a comma-separated list of levels and directives. The `Targets` parser is unsuitable
 /// because it accepts any word as a target name, so a misspelled level would silence all logging.
-fn parse(filter: &str) -> Result<Targets, Failure> {
+fn parse_filter(filter: &str) -> Result<Targets, Failure> {
     let mut targets = Targets::new().with_default(LevelFilter::ERROR);
     for part in filter.split(',').map(str::trim).filter(|p| !p.is_empty()) {
         let (target, level) = match part.split_once('=') {
@@ -133,12 +133,12 @@ mod tests {
     fn a_filter_has_a_level_and_directives() {
         let errors = Targets::new().with_default(Level::ERROR);
         for empty in ["", ",", " , "] {
-            assert_eq!(parse(empty).unwrap(), errors);
+            assert_eq!(parse_filter(empty).unwrap(), errors);
         }
         let expected = errors.with_target("quorate_node", Level::DEBUG);
-        assert_eq!(parse("quorate_node=debug").unwrap(), expected);
+        assert_eq!(parse_filter("quorate_node=debug").unwrap(), expected);
         let expected = expected.with_default(Level::INFO);
-        assert_eq!(parse("INFO, quorate_node=debug,").unwrap(), expected);
+        assert_eq!(parse_filter("INFO, quorate_node=debug,").unwrap(), expected);
         for invalid in [
             "dbug",
             "info,quorate_node",
@@ -149,7 +149,7 @@ mod tests {
             "a=b=c",
             "quorate_server[http]=debug",
         ] {
-            let Err(Failure::Usage(message)) = parse(invalid) else {
+            let Err(Failure::Usage(message)) = parse_filter(invalid) else {
                 panic!("{invalid} is accepted");
             };
             assert!(message.contains("quorate_node=debug"), "{message}");

@@ -144,7 +144,7 @@ impl<'a> ExportValue<'a> {
 }
 
 /// Returns a bucket's properties for export.
-pub(crate) fn properties_of(bucket: &BucketDescription) -> Properties {
+pub(crate) fn bucket_properties(bucket: &BucketDescription) -> Properties {
     bucket
         .properties()
         .into_iter()
@@ -463,7 +463,7 @@ impl<'de> Deserialize<'de> for OrderedMetadata {
 
 #[cfg(test)]
 mod tests {
-    use quorate_backup::has_exactly;
+    use quorate_backup::has_same_values;
 
     use super::*;
 
@@ -678,7 +678,7 @@ mod tests {
         let a = value(b"a");
         let b = value(b"b");
         let is_same = |expected: &[StoredValue], values: &[&Value]| {
-            has_exactly(
+            has_same_values(
                 expected,
                 values.iter().map(|value| without_expiry((*value).clone())),
             )
@@ -700,6 +700,6 @@ mod tests {
             !is_same(&expiring, &[&a]),
             "one ends and the other does not"
         );
-        assert!(!has_exactly(&permanent, expiring.into_iter()));
+        assert!(!has_same_values(&permanent, expiring.into_iter()));
     }
 }

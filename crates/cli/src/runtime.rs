@@ -15,7 +15,8 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Res
     result.expect("task panicked or was cancelled")
 }
 
-/// Deliberately not generic, so that the runtime code is compiled once instead of once per command.
+/// Builds the runtime and runs `work` on it. Deliberately not generic, so that the runtime code is
+/// compiled once instead of once per command.
 fn run(work: Pin<&mut dyn Future<Output = ()>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -8,8 +8,8 @@ use std::ffi::OsString;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
-/// For each command, the names that users of other databases try. `*` matches any word that is not
-/// a typo.
+/// For each command, the synonyms that users of other databases may try. `*` matches any word that
+/// is not a typo of an existing command.
 const SYNONYMS: &[(&str, &[&str])] = &[
     ("access", &["auth", "role", "token", "user"]),
     ("access create", &["access add", "access grant"]),

@@ -134,7 +134,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Pushes a directory onto the stack. Returns an `Unreadable` entry if it cannot be read.
-    fn enter(&mut self, prefix: String, path: &Path) -> Option<WalkEntry> {
+    fn enter_directory(&mut self, prefix: String, path: &Path) -> Option<WalkEntry> {
         let entries =
             fs::read_dir(path).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
         match entries {
@@ -161,7 +161,7 @@ impl<'a> Walk<'a> {
             Err(error) => return Some(WalkEntry::Unreadable(path, error)),
         };
         if metadata.is_dir() {
-            return self.enter(format!("{key}/"), &path);
+            return self.enter_directory(format!("{key}/"), &path);
         }
         let size = metadata.len();
         Some(if metadata.is_symlink() {
@@ -193,7 +193,7 @@ impl Iterator for Walk<'_> {
                 },
                 None => {
                     let root = self.roots.next()?;
-                    self.enter(root.prefix.clone(), &root.path)
+                    self.enter_directory(root.prefix.clone(), &root.path)
                 }
             };
             if found.is_some() {

@@ -105,8 +105,8 @@ impl BucketDescription {
         &self.0.name
     }
 
-    /// Returns whether the bucket was created explicitly. Otherwise it has the cluster's default
-    /// properties, except for the kind of a Redis database.
+    /// Returns whether the bucket was created explicitly. If not, it has the cluster's default
+    /// properties, except that a bucket backing a Redis database has the Redis kind.
     #[must_use]
     pub fn is_created(&self) -> bool {
         self.0.created
@@ -206,8 +206,8 @@ impl EnsureBucketRequest {
         #[doc(alias = "replication_factor")]
         n(replicas: u8) => n = replicas;
 
-        /// Sets the regions that store replicas. Defaults to those of the `default` keyspace.
-        /// Like [`n`](Self::n), only an operator can change them later.
+        /// Sets the regions that store replicas. Defaults to the regions of the `default` keyspace.
+        /// As with [`n`](Self::n), only an operator can change them after creation.
         regions(regions: impl IntoIterator<Item = impl Into<String>>) => regions = {
             let sorted: BTreeSet<String> = regions.into_iter().map(Into::into).collect();
             sorted.into_iter().collect()
@@ -223,7 +223,7 @@ impl EnsureBucketRequest {
         /// Sets the TTL for new values whose write does not specify one.
         default_ttl(ttl: impl Into<Ttl>) => ttl = ttl.into().0;
 
-        /// Sets `sloppy` for requests that do not specify it.
+        /// Sets whether requests use a sloppy quorum if they do not set the `sloppy` option.
         default_sloppy(is_sloppy: bool) => sloppy = is_sloppy;
     }
 

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The cost of one extra request. Each request adds `percent` to the budget.
+/// The budget units that one hedge or retry costs. Each regular request deposits `percent` units.
 const COST: u64 = 100;
 
 /// A token bucket for retries or hedges, shared by all clones of a client.

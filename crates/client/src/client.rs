@@ -19,14 +19,16 @@ use crate::regions::{RegionPolicy, Regions};
 use crate::routing::Router;
 use crate::session::Session;
 
-/// The percentage of reads that may be hedged, and the burst size. Nodes apply the same limits to
-/// their own hedges. Reads sent to a stopped node consume hedges until it is marked unresponsive.
+/// The percentage of reads that may be hedged. Nodes apply the same limit to their own hedges.
 const HEDGES_PERCENT: u64 = 10;
+/// The burst size of the hedge budget, also the same as on nodes. Reads sent to a stopped node
+/// consume hedges until that node is marked unresponsive.
 const HEDGES_BURST: u64 = 32;
 
-/// The percentage of requests that may be retried, and the burst size. The burst covers all
-/// requests that were in flight on a node when it stopped.
+/// The percentage of requests that may be retried.
 const RETRIES_PERCENT: u64 = 20;
+/// The burst size of the retry budget. It covers all requests that were in flight on a node when
+/// that node stopped.
 const RETRIES_BURST: u64 = 1_000;
 
 /// A connection pool to a cluster. Create it with [`from_env`](Self::from_env) or
@@ -74,11 +76,13 @@ pub(crate) struct Shared {
     groupings: Mutex<BTreeMap<String, KeyGrouping>>,
     /// The last known kind of each bucket that was read with `touch`.
     pub(crate) bucket_kinds: Mutex<BTreeMap<String, BucketKind>>,
-    /// The limits on hedged requests and on retries.
+    /// Limits the number of hedged requests.
     pub(crate) hedges: RetryBudget,
+    /// Limits the number of retries.
     pub(crate) retries: RetryBudget,
     pub(crate) metrics: ClientMetrics,
-    /// Weak, because a registry owns a clone of the client. It is dropped with its last watch.
+    /// The shared watch registry, which is dropped with its last watch. The reference is weak
+    /// because the registry owns a clone of the client.
     pub(crate) watches: Mutex<Weak<WatchRegistry>>,
     pub(crate) lock_watches: Mutex<Weak<WatchRegistry>>,
 }
@@ -92,7 +96,8 @@ pub(crate) struct ClusterView {
 }
 
 impl Shared {
-    /// Lock order: a link's state may be locked while this lock is held, never the other way round.
+    /// Locks the region state. Lock order: a `Link`'s state may be locked while this lock is held,
+    /// never the other way round.
     pub(crate) fn regions(&self) -> MutexGuard<'_, Regions> {
         self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -110,7 +115,7 @@ impl Shared {
     }
 
     /// Returns the cached key grouping of the request's bucket, or the default if none is cached.
-    pub(crate) fn grouping(&self, request: &Request) -> KeyGrouping {
+    pub(crate) fn cached_key_grouping(&self, request: &Request) -> KeyGrouping {
         let groupings = self
             .groupings
             .lock()

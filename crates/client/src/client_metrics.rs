@@ -24,7 +24,7 @@ struct RequestMetrics {
 
 /// Cached metric handles, because looking up a metric by its labels costs more than updating it.
 pub(crate) struct ClientMetrics {
-    /// Initialized lazily, in the order in which request kinds are first used.
+    /// The metrics per request kind, initialized lazily in order of first use.
     by_request: [OnceLock<RequestMetrics>; REQUEST_NAMES_MAX],
     /// Reads that were also sent to another node.
     pub(crate) hedged: Counter,
@@ -42,7 +42,8 @@ pub(crate) struct ClientMetrics {
     pub(crate) cross_region_retries: ReadableCounter,
 }
 
-/// A counter whose value can be read back. Gateways install no recorder and export it themselves.
+/// A counter whose value can be read back. Gateways need this because they install no metrics
+/// recorder and export the value themselves.
 pub(crate) struct ReadableCounter {
     recorded: Counter,
     count: AtomicU64,

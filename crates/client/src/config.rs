@@ -48,8 +48,8 @@ pub struct ClientConfig {
     /// Whether to fail over to the nearest other region while the local one is down. Defaults to
     /// `true`.
     ///
-    /// Disable it if reads must never miss a write because of a failover, or for locks with
-    /// `local_conditions`. This requires `region`, unless all endpoints are in one region.
+    /// Disable failover if it must never cause a read to miss a write, or if you use locks with
+    /// `local_conditions`. Disabling it requires `region`, unless all endpoints are in one region.
     #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
     pub region_failover: bool,
     /// Node URLs for clients of the HTTP API. The Rust client ignores them.

@@ -19,8 +19,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// limits. Memory is allocated as bytes arrive, regardless of the announced length.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
-/// The size limit of each node's send queue, in bytes: 32 puts of the largest value. At this limit,
-/// a bulk load waits for its responses instead of being rejected.
+/// The size limit of each node's send queue, in bytes: room for 32 puts of the largest value. When
+/// a bulk load reaches this limit, it waits for responses instead of being rejected.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 impl Client {
@@ -29,7 +29,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Those of [`Client::connect`], and [`Error::Config`] if neither exists.
+    /// The same as for [`Client::connect`], and [`Error::Config`] if `QUORATE_CONFIG` is unset and
+    /// no `quorate dev` cluster is running.
     pub async fn from_env() -> Result<Client, Error> {
         Client::connect(ClientConfig::from_env()?).await
     }

@@ -4,7 +4,7 @@ use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{BucketKind, Write};
 
 use crate::client::{deadline, remaining};
-use crate::crdt::{CrdtUpdateRequest, read_back_error, read_back_options};
+use crate::crdt::{CrdtUpdateRequest, read_back_options, wrap_read_back_error};
 use crate::explain::ExplainOutput;
 use crate::fencing::impl_write_request;
 use crate::options::{condition_options, idempotency_options, ttl_options, write_options};
@@ -12,7 +12,7 @@ use crate::reads::GetRequest;
 use crate::requests::RequestBuilder;
 use crate::value_path::{ValuePath, type_mismatch, wrap_in_fields};
 
-/// A handle to a counter CRDT, in which all concurrent increments count.
+/// A handle to a counter CRDT, which merges concurrent increments without losing any.
 ///
 /// Created by [`Bucket::counter`](crate::Bucket::counter) or [`Map::counter`](crate::Map::counter).
 /// See the [example](crate#a-counter).
@@ -76,10 +76,11 @@ fn decode_counter(value: Option<Value>) -> Result<i64, String> {
 ///
 /// # Retries
 ///
-/// Each request has an operation id, which its clones share. After an unknown outcome, the client
-/// retries the increment until the timeout, unless it has a [`ttl`](Self::ttl), and it counts once.
-/// If the outcome remains unknown, send a clone with [`as_retry`](Self::as_retry). A new request
-/// could count twice, and so could an unmarked clone after a node failure.
+/// Each request has an operation id, which its clones share, so a retried increment is applied only
+/// once. After an unknown outcome, the client retries until the timeout, unless the increment has a
+/// [`ttl`](Self::ttl). If the outcome remains unknown, send a clone with
+/// [`as_retry`](Self::as_retry). A new request could be applied twice, and so could a clone without
+/// `as_retry` after a node failure.
 ///
 /// In a linearizable bucket, a lost response always yields an unknown outcome, because a retry may
 /// return a later value.
@@ -102,7 +103,7 @@ impl IncrementRequest {
     /// During node failures or network partitions, concurrent requests can violate the bound unless
     /// the bucket is [linearizable](crate::Consistency::Linearizable).
     pub fn min(self, min: i64) -> Self {
-        self.bound(Bound::Min(min))
+        self.with_bound(Bound::Min(min))
     }
 
     /// Applies the increment only if the result is at most `max`. See [`min`](Self::min).
@@ -123,7 +124,7 @@ impl IncrementRequest {
     /// # }
     /// ```
     pub fn max(self, max: i64) -> Self {
-        self.bound(Bound::Max(max))
+        self.with_bound(Bound::Max(max))
     }
 
     write_options!();
@@ -131,9 +132,9 @@ impl IncrementRequest {
     ttl_options!();
     idempotency_options!();
 
-    fn bound(mut self, bound: Bound) -> Self {
+    fn with_bound(mut self, bound: Bound) -> Self {
         self.builder.mark_set("bound (min or max)");
-        // An invalid field has already invalidated the request.
+        // If a field name is invalid, the request is already marked invalid, so ignore the error.
         let fields = self.counter.0.fields().unwrap_or_default();
         let operation = wrap_in_fields(fields, Operation::BoundedIncrement { by: self.by, bound });
         self.builder.change().operations = vec![operation.encode()];
@@ -150,13 +151,13 @@ impl IncrementRequest {
             // Another client has deleted the counter.
             let read = counter.get().options(read_back_options(options));
             let total = read.timeout(remaining(deadline)).await;
-            return output.and_then(|_| total.map_err(read_back_error));
+            return output.and_then(|_| total.map_err(wrap_read_back_error));
         }
         output.and_then(|crdt| {
             counter
                 .0
                 .decode(crdt, decode_counter)
-                .map_err(read_back_error)
+                .map_err(wrap_read_back_error)
         })
     }
 }

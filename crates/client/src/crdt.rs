@@ -55,12 +55,12 @@ impl CrdtUpdateRequest {
             // The coordinator could not return the new value, for example because it is recovering.
             let read = bucket.get_crdt(key).options(read_back_options(options));
             let value = read.timeout(remaining(deadline)).await;
-            return output.and_then(|_| value.map_err(read_back_error));
+            return output.and_then(|_| value.map_err(wrap_read_back_error));
         }
         output.and_then(|response| match response {
             KeyResponse::Found(content) => {
                 let value = Entry::new(key, content).and_then(CrdtValue::try_from);
-                value.map(Some).map_err(read_back_error)
+                value.map(Some).map_err(wrap_read_back_error)
             }
             KeyResponse::Absent | KeyResponse::Written { .. } | KeyResponse::Replies(_) => Ok(None),
         })
@@ -80,7 +80,7 @@ pub(crate) fn read_back_options(write: Options) -> Options {
 }
 
 /// Wraps a failure to read the new value, so that the applied write does not look safe to repeat.
-pub(crate) fn read_back_error(error: Error) -> Error {
+pub(crate) fn wrap_read_back_error(error: Error) -> Error {
     Error::UnexpectedResponse {
         node: "the node".to_owned(),
         what: format!("without the new value (read-back failed: {error})"),
@@ -94,11 +94,11 @@ impl Bucket {
     pub fn change(&self, key: impl Into<String>, operation: &Operation) -> CrdtUpdateRequest {
         let change = Change {
             operations: vec![operation.encode()],
-            op_id: operation.counts().then(crate::op_id::generate),
+            op_id: operation.increments_counter().then(crate::op_id::generate),
             ..Change::default()
         };
         let mut builder = self.write(key, Action::Change(change));
-        if !operation.counts() {
+        if !operation.increments_counter() {
             builder.forbid("op_id", "only increments are deduplicated");
             builder.forbid("as_retry", "only increments are deduplicated");
         }

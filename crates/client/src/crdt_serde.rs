@@ -25,7 +25,7 @@ fn deserialize<'de, S: DeserializeSeed<'de>>(seed: S, value: &Value) -> Result<S
 struct MapDeserializer<'a>(&'a BTreeMap<Field, Value>);
 
 impl<'a> MapDeserializer<'a> {
-    fn access(self, struct_fields: Option<&'static [&'static str]>) -> FieldAccess<'a> {
+    fn into_field_access(self, struct_fields: Option<&'static [&'static str]>) -> FieldAccess<'a> {
         FieldAccess {
             stored: self.0.iter(),
             struct_fields,
@@ -38,7 +38,7 @@ impl<'de> Deserializer<'de> for MapDeserializer<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_map(self.access(None))
+        visitor.visit_map(self.into_field_access(None))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -47,7 +47,7 @@ impl<'de> Deserializer<'de> for MapDeserializer<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        visitor.visit_map(self.access(Some(fields)))
+        visitor.visit_map(self.into_field_access(Some(fields)))
     }
 
     /// An empty map deserializes as `None`, because a map exists only while it has a field.
@@ -77,7 +77,7 @@ struct FieldAccess<'a> {
     stored: btree_map::Iter<'a, Field, Value>,
     /// The field names of the target, if it is a struct.
     struct_fields: Option<&'static [&'static str]>,
-    /// The value of the last key returned.
+    /// The value for the key that `next_key_seed` returned last.
     value: Option<&'a Value>,
 }
 
@@ -105,7 +105,7 @@ impl<'de> MapAccess<'de> for FieldAccess<'_> {
     }
 }
 
-/// A map key for a target that declares no field names.
+/// Deserializes a map key when the target type declares no field names.
 struct MapKeyDeserializer(String);
 
 impl<'de> Deserializer<'de> for MapKeyDeserializer {
@@ -115,7 +115,8 @@ impl<'de> Deserializer<'de> for MapKeyDeserializer {
         visitor.visit_string(self.0)
     }
 
-    /// A struct with `flatten` hides its field names, so either spelling could be skipped silently.
+    /// Always fails. A struct with `#[serde(flatten)]` hides its field names, so a field could be
+    /// skipped silently whether or not its key had the type suffix.
     fn deserialize_identifier<V: Visitor<'de>>(self, _visitor: V) -> Result<V::Value> {
         Err(Error::custom(
             "#[serde(flatten)] is not supported for maps; declare the fields in one struct",
@@ -166,17 +167,17 @@ mod tests {
         )
     }
 
-    fn name(name: &str) -> (&'static str, Value) {
+    fn name_register(name: &str) -> (&'static str, Value) {
         ("name_register", Value::Register(name.to_owned()))
     }
 
     #[test]
     fn struct_fields_match_with_or_without_the_suffix() {
         let stored = map([
-            name("Ada"),
+            name_register("Ada"),
             ("visits_counter", Value::Counter(2)),
-            ("parent_map", map([name("Anne")])),
-            ("unknown_map", map([name("skipped")])),
+            ("parent_map", map([name_register("Anne")])),
+            ("unknown_map", map([name_register("skipped")])),
         ]);
         let ada: Person = from_crdt(&stored).unwrap();
         assert_eq!(ada.name.unwrap(), "Ada");
@@ -194,8 +195,10 @@ mod tests {
             _person: Person,
         }
 
-        assert!(from_crdt::<Person>(&map([name("Ada"), ("name_flag", Value::Flag)])).is_err());
-        let error = from_crdt::<FlattenedRecord>(&map([name("Ada")])).unwrap_err();
+        assert!(
+            from_crdt::<Person>(&map([name_register("Ada"), ("name_flag", Value::Flag)])).is_err()
+        );
+        let error = from_crdt::<FlattenedRecord>(&map([name_register("Ada")])).unwrap_err();
         assert!(error.to_string().contains("flatten"), "{error}");
     }
 }

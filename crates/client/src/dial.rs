@@ -24,7 +24,7 @@ pub struct NodeDescription {
     pub node: String,
     /// The cluster's layout.
     pub layout: Arc<Layout>,
-    /// Why the node cannot serve requests. `None` if it can.
+    /// Why the node cannot serve requests, or `None` if it is ready.
     pub not_ready: Option<String>,
 }
 

@@ -266,7 +266,7 @@ impl TryFrom<Entry> for CrdtValue {
     }
 }
 
-/// The error messages for a read that does not match the bucket kind.
+/// The error message for a read that expected bytes, but found a CRDT.
 pub(crate) const FOUND_CRDT: &str =
     "type mismatch: value is a counter, set or map; use `get_crdt` or a typed handle";
 pub(crate) const FOUND_OBJECT: &str =

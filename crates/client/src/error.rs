@@ -313,7 +313,8 @@ fn unreachable_text(tried: &[String], revocation: Option<&str>) -> String {
     }
 }
 
-/// Formats a rejection without its hint. Names the node if another one might respond differently.
+/// Formats a rejection without its hint. The text includes the node name if another node might
+/// respond differently.
 fn rejection_text(node: &str, rejection: &quorate_protocol::Rejection) -> String {
     if rejection.may_succeed_elsewhere() {
         format!("{rejection} (reported by {node})")
@@ -365,7 +366,7 @@ mod tests {
         }
     }
 
-    fn rejections() -> Vec<Rejection> {
+    fn sample_rejections() -> Vec<Rejection> {
         let text = || "why".to_owned();
         let size = 2;
         let limit = 1;
@@ -409,7 +410,7 @@ mod tests {
     }
 
     /// Returns a sample of every error variant, once for each outcome that it can have.
-    fn errors() -> Vec<Error> {
+    fn sample_errors() -> Vec<Error> {
         let text = || "why".to_owned();
         let mut errors = vec![
             Error::Config(ConfigError::NoEndpoints),
@@ -446,15 +447,19 @@ mod tests {
                 write: flag,
             });
         }
-        errors.extend(rejections().into_iter().map(|rejection| Error::Rejected {
-            node: text(),
-            rejection,
-        }));
+        errors.extend(
+            sample_rejections()
+                .into_iter()
+                .map(|rejection| Error::Rejected {
+                    node: text(),
+                    rejection,
+                }),
+        );
         errors
     }
 
     /// Returns the error's name in the documentation table. A rejection is listed by its kind.
-    fn name(error: &Error) -> String {
+    fn documented_name(error: &Error) -> String {
         let name = match error {
             Error::Config(_) => "Config",
             Error::Credentials { .. } => "Credentials",
@@ -521,8 +526,8 @@ mod tests {
     #[test]
     fn the_documented_table_matches_every_error() {
         let mut outcomes: BTreeMap<String, [BTreeSet<bool>; 2]> = BTreeMap::new();
-        for error in errors() {
-            let [retryable, unknown] = outcomes.entry(name(&error)).or_default();
+        for error in sample_errors() {
+            let [retryable, unknown] = outcomes.entry(documented_name(&error)).or_default();
             retryable.insert(error.is_retryable());
             unknown.insert(error.is_outcome_unknown());
             let suggests_retry = error.to_string().contains("; retry");

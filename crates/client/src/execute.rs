@@ -29,8 +29,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of times that a request is restarted after a layout refresh.
 const REFRESHES_MAX: u32 = 3;
 
-/// The initial backoff before retrying when the nodes have not caught up with the session. It
-/// doubles with each retry, up to eight times this value, and jitter adds up to 100%.
+/// The initial backoff before retrying when the nodes lack writes that the session has seen. The
+/// backoff doubles with each retry, up to eight times this value, and jitter adds up to 100%.
 const SESSION_PAUSE: Duration = Duration::from_millis(10);
 
 impl Client {
@@ -50,8 +50,8 @@ impl Client {
         self.call_explained(request, timeout).await.result
     }
 
-    /// Sends a request. Returns the response, its fencing token and, if requested, the explanation,
-    /// which failed requests also have.
+    /// Sends a request. Returns the response, its fencing token and, if requested, the execution
+    /// trace. The trace is returned even if the request fails.
     pub(crate) async fn call_explained(
         &self,
         request: Request,
@@ -77,7 +77,10 @@ impl Client {
                     self.execute_in_session(session, request, timeout, trace)
                         .await
                 }
-                None => self.execute(request, timeout, self.header(trace)).await,
+                None => {
+                    self.execute(request, timeout, self.request_header(trace))
+                        .await
+                }
             }
         };
         let mut explained = execution.instrument(span).await;
@@ -102,7 +105,9 @@ impl Client {
         trace: Option<Trace>,
     ) -> ExplainOutput<Response> {
         let Some((bucket, key)) = request.target() else {
-            return self.execute(request, timeout, self.header(trace)).await;
+            return self
+                .execute(request, timeout, self.request_header(trace))
+                .await;
         };
         let bucket = bucket.to_owned();
         let key = key.to_owned();
@@ -113,7 +118,7 @@ impl Client {
             let time_left = deadline.saturating_duration_since(Instant::now());
             let header = Header {
                 session: Some(sent.clone()),
-                ..self.header(trace)
+                ..self.request_header(trace)
             };
             let mut explained = self.execute(request.clone(), time_left, header).await;
             explained.result = match explained.result {
@@ -154,7 +159,7 @@ impl Client {
 
     /// Builds the header for a request that originates from this client, as opposed to a forwarded
     /// one.
-    fn header(&self, trace: Option<Trace>) -> Header {
+    fn request_header(&self, trace: Option<Trace>) -> Header {
         Header {
             trace,
             is_admin: self.is_admin,
@@ -176,9 +181,9 @@ impl Client {
         loop {
             let view = self.view();
             self.probe_rtts(&view);
-            let region = self.region_for(&request, &failover);
+            let region = self.next_attempt_region(&request, &failover);
             let contact = self.shared.regions().contact_node(&region);
-            let grouping = self.shared.grouping(&request);
+            let grouping = self.shared.cached_key_grouping(&request);
             let routes = &view.routes;
             let candidates = routes.candidates(&request, &grouping, &region, contact, |node| {
                 view.links[&node].status()
@@ -211,7 +216,7 @@ impl Client {
                     rejection: Rejection::LayoutMismatch { .. },
                     ..
                 }) => true,
-                // All the nodes of this layout may have left the cluster.
+                // Refresh the layout, because all of its nodes may have left the cluster.
                 Err(Error::Unreachable { .. }) => true,
                 Err(Error::TimedOut { .. }) if !progress.was_sent() => true,
                 _ => false,

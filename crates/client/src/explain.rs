@@ -45,8 +45,8 @@ impl<T> ExplainOutput<T> {
 }
 
 impl ExplainOutput<()> {
-    /// Keeps the explanation and token from one step of a multi-request operation, and returns the
-    /// step's result.
+    /// Stores the explanation and fencing token of one request in a multi-request operation, and
+    /// returns that request's result.
     pub(crate) fn record<T>(&mut self, step: ExplainOutput<T>) -> Result<T, Error> {
         self.explanation = step.explanation;
         self.token = step.token;

@@ -1,5 +1,5 @@
-//! The I/O of region failover: sends probes, reports failovers, and restarts requests in another
-//! region. `regions` makes the decisions.
+//! The I/O side of region failover: sends probes, reports failovers, and restarts requests in
+//! another region. The `regions` module makes the decisions.
 //!
 //! A client keeps a connection to each region, which provides the round-trip time and is ready for
 //! use right after a failover. An idle client in its local region sends only keep-alive pings.
@@ -92,7 +92,7 @@ impl Client {
     }
 
     /// Returns the region for a request's next attempt.
-    pub(crate) fn region_for(&self, request: &Request, failover: &Failover) -> RegionName {
+    pub(crate) fn next_attempt_region(&self, request: &Request, failover: &Failover) -> RegionName {
         match &failover.cross_region {
             Some(cross_region) => cross_region.to.clone(),
             None => self

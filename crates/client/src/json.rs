@@ -23,7 +23,7 @@ use crate::writes::PutRequest;
 const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 /// The backoff cap. It is long enough for a few dozen clients to make progress on one key.
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// A dot that matches no value.
+/// A version id (dot) that matches no stored value, so `if_match` with it always fails.
 const NO_DOT: &str = "none";
 
 impl Bucket {
@@ -294,8 +294,9 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
             let siblings = object
                 .as_ref()
                 .map_or(Ok(Vec::new()), Object::decode_siblings)?;
-            // `Unchanged` rejects a write only if there is a new value, so it does not detect a
-            // delete. `Dots` does, but it requires a single value.
+            // The `Unchanged` condition fails only if there is a new value, so it misses a
+            // concurrent delete. The `Dots` condition detects the delete, but requires a single
+            // value.
             let condition = match object.as_ref().map(|object| &object.siblings[..]) {
                 None => Condition::Absent,
                 Some([one]) => Condition::Dots(vec![one.dot.clone()]),
@@ -305,7 +306,7 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
             let put = self.put(deadline);
             let Some(value) = output.value_to_store() else {
                 if self.builder.request.options.reservation.is_some() {
-                    // This put always fails, and releases the reservation early.
+                    // Release the key reservation early by sending a put that always fails.
                     let _ = put.if_match(NO_DOT).await;
                 }
                 // The caller must not mistake an unreadable key for an absent one.
@@ -333,8 +334,8 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
     }
 }
 
-/// Returns whether an update may continue with only fallback nodes after this error. It must not in
-/// an `lww` bucket, where its result would overwrite the value that it could not read.
+/// Returns whether an update may continue with only fallback nodes after this error. This is never
+/// allowed in an `lww` bucket, where the update would overwrite a value that it could not read.
 async fn may_use_fallbacks(bucket: Bucket, options: Options, error: &Error) -> bool {
     use quorate_protocol::Rejection::Unavailable;
 

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::{Rejection, Request, Response};
 
-/// After this time, an unresponsive node gets one more request, because it may have lost the
-/// earlier one.
+/// How long to wait before sending an unresponsive node one more request, in case it lost the
+/// earlier request.
 const RETRY_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// The kinds of requests whose latencies are tracked separately.
@@ -27,8 +27,8 @@ pub(crate) enum RpcKind {
 impl RpcKind {
     /// Classifies a request. Returns `None` for requests without a key, whose latency is unbounded.
     ///
-    /// A read that takes a reservation counts as a write. It waits for the write owner, and a late
-    /// hedge would take a second reservation.
+    /// A read that reserves its key counts as a write, because it waits for the key's write owner,
+    /// and a late hedge would reserve the key a second time.
     pub(crate) fn for_request(request: &Request) -> Option<RpcKind> {
         request.target()?;
         let reserves = request
@@ -41,10 +41,10 @@ impl RpcKind {
         })
     }
 
-    /// Returns the initial, minimum and maximum latency estimates. The initial one applies, on top
-    /// of the round trip, until the node first responds. The minimum leaves the node time for its
-    /// own hedging, which starts after 5 ms at the earliest. A write may have to wait for a stalled
-    /// disk.
+    /// Returns the initial, minimum and maximum latency estimates. Until the node first responds,
+    /// the estimate is the initial value plus the round-trip time. The minimum leaves the node time
+    /// for its own hedging, which starts after 5 ms at the earliest. The higher bounds for writes
+    /// allow for a stalled disk.
     fn latency_bounds(self) -> (Duration, Duration, Duration) {
         let (initial, min, max) = match self {
             RpcKind::Read => (100, 20, 500),
@@ -154,7 +154,8 @@ impl PeerStats {
                 let failed = matches!(rejection, DiskFailed(_) | Overloaded | Draining);
                 state.failed_at = failed.then_some(now);
             }
-            // This may wrap either a rejection or a result, so it is not sampled.
+            // An explained response may wrap either a rejection or a result, so it is not used as a
+            // latency sample.
             Response::Explained(_) => {}
             _ => {
                 estimate.record_sample(now.duration_since(sent_at));
@@ -178,8 +179,8 @@ impl PeerStats {
     }
 
     /// Returns whether the node should be tried last, because it is unresponsive or reported that
-    /// it cannot serve requests. This expires after one second, so that the node gets another
-    /// request.
+    /// it cannot serve requests. This status expires after one second, so that the node gets
+    /// another request.
     pub(crate) fn is_unhealthy(&self, now: Instant) -> bool {
         let state = self.state();
         let is_recent = |time: Option<Instant>| {

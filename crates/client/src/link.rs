@@ -24,7 +24,7 @@ use crate::routing::LinkStatus;
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// The limit on the total size of large requests in flight on one connection. A node reserves at
-/// least 64 MiB for them, and rejects the excess.
+/// least 64 MiB for large requests, and rejects those that do not fit.
 const LARGE_BYTES_MAX: usize = 48 << 20;
 
 /// The response channels of in-flight requests, by request id. `None` once the connection is
@@ -69,7 +69,7 @@ pub trait InProcessTransport: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct NodeConnection {
     channel: Channel,
-    /// See [`LARGE_BYTES_MAX`].
+    /// Limits the large requests in flight to [`LARGE_BYTES_MAX`] bytes.
     large_bytes: Arc<Semaphore>,
     stats: Arc<PeerStats>,
 }
@@ -115,7 +115,7 @@ pub(crate) struct PendingRequest {
     /// The connection that carries the request, and the request id. `None` for an in-process
     /// cluster.
     channel: Option<(Sender, PendingResponses, u64)>,
-    /// When the request was sent, for measuring the response time. `None` once that is recorded.
+    /// The request kind and send time, for measuring latency. `None` once the latency is recorded.
     timed: Option<(RpcKind, Instant)>,
     activity: Option<ActivityGuard>,
     stats: Arc<PeerStats>,
@@ -179,7 +179,10 @@ impl NodeConnection {
         );
         tokio::spawn(reading);
         let activity = Arc::<RequestActivity>::default();
-        tokio::spawn(liveness::monitor(sender.clone(), activity.clone()));
+        tokio::spawn(liveness::monitor_connection(
+            sender.clone(),
+            activity.clone(),
+        ));
         let channel = Channel::Connection(QuicConnection {
             sender,
             waiting,
@@ -297,7 +300,7 @@ impl NodeConnection {
 }
 
 /// Dispatches responses to waiting tasks until the connection closes. If the node is shutting down,
-/// closes the connection after the last response, which the node waits for.
+/// closes the connection after the last response, because the node waits for that close.
 async fn read_responses(
     mut receiver: Receiver,
     sender: Sender,
@@ -318,7 +321,7 @@ async fn read_responses(
                 break;
             };
             if let (0, Response::Revocations(revoked)) = (id, &response) {
-                endpoint.revoke(&revoked.of_nodes());
+                endpoint.revoke(&revoked.node_revocations());
             }
             let mut waiting = waiting.lock().expect("mutex poisoned");
             let reply_to = waiting.as_mut().and_then(|waiting| waiting.remove(&id));

@@ -20,13 +20,13 @@ use crate::options::read_options;
 use crate::requests::{BoxFuture, RequestBuilder, unexpected_response};
 use crate::stream::{SyncFuture, stream_methods};
 
-/// The retry policy per page. The attempts span a few seconds, which is enough for the cluster to
-/// detect a failed node.
+/// The maximum number of attempts per page. With backoff, the attempts span a few seconds, which is
+/// enough for the cluster to detect a failed node.
 const ATTEMPTS_MAX: u32 = 7;
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_600);
 
-/// Retries are logged once a page has taken this long. The backoff alone is shorter, so this only
-/// affects attempts that time out.
+/// Retries are logged once a page has taken this long. The backoff delays add up to less, so
+/// logging starts only if attempts time out.
 const LOG_AFTER: Duration = Duration::from_secs(4);
 
 impl Bucket {
@@ -107,7 +107,7 @@ struct Cursor {
     page: VecDeque<(String, Option<KeyContent>)>,
     /// How many more keys the scan may return after those in `page`.
     keys_left: u64,
-    /// How many options were set at the first poll.
+    /// How many request options were set at the first poll, to detect options that are set later.
     options_at_start: Option<usize>,
     has_failed: bool,
 }

@@ -13,10 +13,11 @@ use quorate_transport::{Sender, Timers};
 /// The ping interval of an active connection. The detector counts time in these ticks, so a stall
 /// of this process does not count as silence of the node.
 const TICK: Duration = Timers::LAN.keep_alive;
-/// An idle connection is pinged after this much silence. Long polls return earlier.
+/// An idle connection is pinged after this much silence. A long poll returns sooner, so a
+/// connection that carries one needs no pings.
 const IDLE_PING_INTERVAL: Duration = Duration::from_secs(4);
-/// How long a connection counts as active after a write. A further write to a dead node would have
-/// an unknown outcome, whereas other requests can be retried.
+/// How long a connection counts as active after a write. Fast failure detection matters most for
+/// writers: a write to a dead node has an unknown outcome, whereas other requests can be retried.
 const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(60);
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
 const ROUND_TRIPS_MAX: u32 = 3;
@@ -39,8 +40,9 @@ pub(crate) struct RequestActivity {
 pub(crate) struct ActivityGuard(Arc<RequestActivity>);
 
 impl RequestActivity {
-    /// Records a request. A lock waiter's requests are all retryable, so they keep the connection
-    /// active only while in flight. Its long polls do not count as activity, and return `None`.
+    /// Records a request, and returns a guard that keeps the connection active. A lock waiter's
+    /// requests are all retryable, so they count as activity only while in flight. For a lock
+    /// waiter's long poll, which does not count at all, returns `None`.
     pub(crate) fn record(self: &Arc<Self>, request: &Request) -> Option<ActivityGuard> {
         let is_retried = match request {
             Request::Notify(NotifyRequest {
@@ -70,7 +72,7 @@ impl Drop for ActivityGuard {
 }
 
 /// Pings the node as needed, and closes the connection if the node stops responding.
-pub(crate) async fn monitor(sender: Sender, activity: Arc<RequestActivity>) {
+pub(crate) async fn monitor_connection(sender: Sender, activity: Arc<RequestActivity>) {
     let mut detector = FailureDetector::default();
     while tokio::time::timeout(TICK, sender.closed()).await.is_err() {
         match detector.tick(&activity, sender.received_packets(), sender.rtt()) {

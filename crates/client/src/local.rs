@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The contents of the lock file.
 #[derive(Serialize, Deserialize, Debug, PartialEq, Eq)]
 pub struct LocalCluster {
-    /// The process id, for information only. The lock determines whether the cluster is running.
+    /// The process id, for information only. The file lock shows whether the cluster is running.
     pub pid: u32,
     /// The path of the cluster's client.toml.
     pub client_config: PathBuf,
@@ -44,8 +44,9 @@ fn absolute_path_from_env(name: &str) -> Option<PathBuf> {
     path.is_absolute().then_some(path)
 }
 
-/// How many times a starting cluster retries locking the file, and the pause between attempts.
+/// How many times a starting cluster retries locking the file.
 const LOCK_ATTEMPTS: u32 = 10;
+/// The pause between attempts to lock the file.
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Locks and writes the file. Returns `None` if another running cluster holds the lock.

@@ -24,7 +24,8 @@ use crate::requests::{BoxFuture, duplicate_option, unexpected_response};
 /// The fraction of the lease that the holder relies on. The rest is a margin for clock drift and
 /// late timers.
 const USABLE: f64 = 0.9;
-/// The remaining usable fraction at which the holder renews: after a quarter of the lease.
+/// The holder renews when the usable time left falls below this fraction of the lease, that is,
+/// after a quarter of the lease has elapsed.
 const RENEW_BELOW: f64 = USABLE - 0.25;
 
 /// How often the holder checks its clocks, because timers do not advance during a system suspend.
@@ -103,7 +104,7 @@ pub struct LockRequest {
     name: Option<String>,
     lease: Option<Duration>,
     timeout: Option<Duration>,
-    /// The first invalid argument.
+    /// The error message for the first invalid argument, if any.
     invalid: Option<String>,
 }
 
@@ -312,7 +313,8 @@ struct LockContender {
 }
 
 impl LockContender {
-    /// Returns a timeout short enough that a renewal gets another attempt if a node hangs.
+    /// Returns a request timeout short enough to leave time for another renewal attempt if a node
+    /// hangs.
     fn request_timeout(&self) -> Duration {
         (self.lease / 4).clamp(Duration::from_secs(1), Duration::from_secs(5))
     }
@@ -346,7 +348,7 @@ impl LockContender {
                         requested_at,
                     });
                 }
-                // After a late response, too little of the lease remains for the first renewal.
+                // The grant arrived so late that too little of the lease remains to renew it.
                 Ok(LockOutcome::Acquired { .. }) => Error::TimedOut {
                     after: self.lease / 2,
                     write: true,
@@ -358,10 +360,11 @@ impl LockContender {
                 Ok(LockOutcome::Busy(busy)) => {
                     let watch = watch.get_or_insert_with(|| {
                         let target = Target::Key(self.key.clone());
-                        self.bucket
-                            .client
-                            .lock_watches()
-                            .watch(&self.bucket.name, target, || ())
+                        self.bucket.client.lock_watch_registry().watch(
+                            &self.bucket.name,
+                            target,
+                            || (),
+                        )
                     });
                     let _ = timeout(time_left, watch.wait_for_lock(&self.id, &busy)).await;
                     continue;
@@ -485,7 +488,7 @@ impl Lease {
         *self.start() = None;
     }
 
-    /// Waits until at most `threshold` remains.
+    /// Waits until at most `threshold` of the lease remains.
     async fn wait_until_remaining(&self, threshold: Duration) {
         loop {
             let wait = self.remaining().saturating_sub(threshold);
@@ -498,7 +501,8 @@ impl Lease {
 }
 
 /// An instant on both the monotonic clock and the wall clock. The monotonic clock stops during a
-/// system suspend, while the wall clock does not. A wall clock step can only shorten a lease.
+/// system suspend, while the wall clock does not. A jump of the wall clock can only shorten a
+/// lease.
 #[derive(Clone, Copy, Debug)]
 struct DualClockInstant {
     monotonic: Instant,

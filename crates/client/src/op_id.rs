@@ -24,7 +24,7 @@ mod tests {
         let distinct: std::collections::BTreeSet<&String> = ids.iter().collect();
         assert_eq!(distinct.len(), ids.len());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        let created_ms = OpId::of(&ids[99]).unwrap().made_ms().unwrap();
+        let created_ms = OpId::parse(&ids[99]).unwrap().made_ms().unwrap();
         assert!((now.as_millis() as u64).abs_diff(created_ms) < 60_000);
     }
 }

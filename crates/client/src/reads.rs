@@ -218,7 +218,7 @@ impl RequestBuilder<KeyRead> {
             self.timeout = remaining(deadline);
         }
         let output = self.send(KeyRead::into_request).await;
-        output.and_then(|response| match response.of_key() {
+        output.and_then(|response| match response.into_key_response() {
             Ok(KeyResponse::Found(content)) => Entry::new(key, content).map(Some),
             Ok(KeyResponse::Absent | KeyResponse::Written { .. } | KeyResponse::Replies(_)) => {
                 Ok(None)

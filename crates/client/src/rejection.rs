@@ -62,8 +62,8 @@ impl RejectionKind {
             | Rejection::HintsFull { .. }
             | Rejection::Recovering(_)
             | Rejection::ReadFailed(_) => RejectionKind::Unavailable,
-            // These are local to one node. A later retry may find other nodes recovered, or the
-            // record repaired.
+            // These failures affect only one node. By the time of a retry, other nodes may have
+            // recovered, or the corrupt record may have been repaired.
             Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockSkew(_) => {
                 RejectionKind::Unavailable
             }

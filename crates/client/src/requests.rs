@@ -110,7 +110,7 @@ impl<R> RequestBuilder<R> {
 }
 
 impl RequestBuilder<Write> {
-    /// The only key of a write that is not a batch.
+    /// Returns the single key of this write, which must not be a batch.
     pub(crate) fn key(&mut self) -> &mut KeyWrite {
         &mut self.request.keys[0]
     }
@@ -197,8 +197,9 @@ impl RequestBuilder<Write> {
             self.timeout = remaining(deadline);
             let next = self.clone().send_once().await;
             match &next.result {
-                // The value may include writes that came after the first attempt. A linearizable
-                // bucket must not return it as the result of this write.
+                // The value that the retry returned may include writes made after the first
+                // attempt. A linearizable bucket must not report that value as the result of this
+                // write.
                 Ok(_) if next.token.is_some() && self.request.options.return_body => break,
                 Ok(_) => return next,
                 Err(error) if error.is_retryable() => {}
@@ -213,7 +214,7 @@ impl RequestBuilder<Write> {
         let output = self.send(Request::Write).await;
         output.and_then(|response| {
             response
-                .of_key()
+                .into_key_response()
                 .map_err(|other| unexpected_response(&other, true))
         })
     }

@@ -33,8 +33,8 @@ const SLACK: Duration = Duration::from_millis(500);
 /// How often an overdue read checks whether another node is connected by now.
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// When a request without a key, such as a scan, counts as overdue. Its latency is unbounded, so
-/// the client merely probes whether the region still responds.
+/// The time after which a request without a key, such as a scan, counts as overdue. Such a request
+/// has unbounded latency, so the client merely probes whether the region still responds.
 const KEYLESS_OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// An in-flight request to one node.
@@ -100,7 +100,8 @@ impl Client {
                 return Err(progress.timeout_error(timeout, false));
             };
             let _permit = match &connect_result {
-                // The threshold is halved because the frame is larger than the request's payload.
+                // Halve the size threshold, because the encoded frame is larger than the request's
+                // payload.
                 Ok(connection) if bytes > INLINE_MAX / 2 => {
                     let permit =
                         Box::pin(timeout_at(deadline, connection.reserve_bytes(bytes))).await;
@@ -184,8 +185,8 @@ impl Client {
                 });
                 let name = &attempt.link.name;
                 let final_result = match outcome {
-                    // The other nodes will soon have this newer layout too, so skip them. The
-                    // caller refreshes the layout and restarts the request.
+                    // The node has a newer layout, which the other candidates will soon have too,
+                    // so skip them. The caller refreshes the layout and restarts the request.
                     Outcome::Responded(Response::Rejected(rejection))
                         if knows_newer_layout(view, &rejection) =>
                     {
@@ -284,7 +285,8 @@ impl Client {
         let target = candidates
             .iter()
             .find_map(|node| Some((*node, link(node).healthy_connection()?)))
-            // A node that was recently slow may still respond before one that sends nothing.
+            // Otherwise use a node that was recently slow. It may still respond sooner than the
+            // overdue node.
             .or_else(|| {
                 candidates
                     .iter()

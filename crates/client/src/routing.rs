@@ -1,5 +1,5 @@
-//! Token-aware routing: chooses the node for a request, and the next step after each outcome. No
-//! I/O and no clock: the driver reports the events.
+//! Token-aware routing: chooses the node for a request, and what to do after each outcome. This
+//! module performs no I/O and reads no clock; the request driver reports the events.
 
 use std::collections::VecDeque;
 use std::sync::OnceLock;
@@ -17,9 +17,9 @@ use crate::regions::RegionName;
 /// factor, the receiving node forwards the request if necessary.
 const DEFAULT_N: u8 = 3;
 
-/// The number of fallbacks per region that a request may try. The first nodes of a preference list
-/// are on different machines. Without this limit, every request would rank all nodes, and a
-/// rejected request would be sent to all of them.
+/// The number of fallback nodes per region that a request may try. A few suffice, because the first
+/// nodes of a preference list are on different machines. Without this limit, every request would
+/// rank all nodes, and a rejected request would be sent to all of them.
 const FALLBACKS_PER_REGION: usize = 5;
 
 /// A node's connection state, ordered best first.
@@ -55,7 +55,8 @@ impl Router {
     fn preference(&self, partition: Partition) -> &PreferenceList {
         self.preferences[usize::from(partition.0)].get_or_init(|| {
             // This keyspace is never altered, so it has replicas in every region.
-            let keyspace = Keyspace::of_cluster(DEFAULT_N).expect("replication factor 3 is valid");
+            let keyspace =
+                Keyspace::system_keyspace(DEFAULT_N).expect("replication factor 3 is valid");
             let mut preference = self.layout.preference(partition, &keyspace);
             let regions = self.layout.regions().count();
             preference
@@ -91,7 +92,8 @@ impl Router {
         let rank = |node: NodeId, is_fallback: bool| {
             let status = status(node);
             let is_unhealthy = status >= LinkStatus::Unresponsive;
-            // Any node can forward, so an unhealthy primary ranks no higher than other nodes.
+            // Any node can forward the request, so an unhealthy primary ranks no higher than an
+            // unhealthy fallback.
             (is_unhealthy, is_fallback && !is_unhealthy, status)
         };
         let partition_of = |bucket: &str, key: &str| {
@@ -400,7 +402,7 @@ mod tests {
             _ => LinkStatus::Open,
         };
         for request in [get(), put(), Request::Describe] {
-            // The second contact belongs to a newer layout.
+            // Node 11 is unknown to the router, as if the contact came from a newer layout.
             for contact in [6, 11].map(|id| Some(NodeId(id))) {
                 let all = routes.candidates(&request, &KeyGrouping::None, "eu", contact, status);
                 assert_eq!(BTreeSet::from_iter(all), (1..=5).map(NodeId).collect());

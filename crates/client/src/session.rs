@@ -48,7 +48,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default)]
 pub struct Session(Arc<Mutex<TokensByKey>>);
 
-/// The tokens from earlier responses that the next request must send, by bucket and key.
+/// The session tokens from earlier responses that the next request must send, by bucket and key.
 /// Concurrent requests leave several tokens for one key.
 type TokensByKey = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 

@@ -70,12 +70,12 @@ impl ValuePath {
         root: Option<CrdtValue>,
         decode: Decoder<T>,
     ) -> Result<T, Error> {
-        self.select(root.map(|root| root.value))
+        self.select_nested_value(root.map(|root| root.value))
             .and_then(decode)
             .map_err(|reason| decode_error(&self.key, reason))
     }
 
-    fn select(&self, mut value: Option<Value>) -> Result<Option<Value>, String> {
+    fn select_nested_value(&self, mut value: Option<Value>) -> Result<Option<Value>, String> {
         for field in self.fields()? {
             value = match value {
                 Some(Value::Map(mut fields)) => fields.remove(&field),
@@ -87,7 +87,7 @@ impl ValuePath {
     }
 
     pub(crate) fn change(&self, operation: Operation) -> CrdtUpdateRequest {
-        self.change_in(self.fields(), operation)
+        self.build_nested_update(self.fields(), operation)
     }
 
     pub(crate) fn delete(&self) -> CrdtUpdateRequest {
@@ -99,11 +99,11 @@ impl ValuePath {
             },
             _ => Operation::Delete,
         };
-        self.change_in(fields, operation)
+        self.build_nested_update(fields, operation)
     }
 
     /// Builds a request that applies `operation` to the value nested under `fields`.
-    fn change_in(
+    fn build_nested_update(
         &self,
         fields: Result<Vec<Field>, String>,
         operation: Operation,

@@ -120,8 +120,8 @@ impl Mirror {
     /// Returns an upper bound on staleness, relative to the local region.
     ///
     /// Changes usually arrive within milliseconds, but the bound is 1 to 2 s in a healthy region,
-    /// and up to a minute while a node is down. While the cluster is unreachable, it keeps growing
-    /// and cached values do not expire.
+    /// and up to a minute while a node is down. While the cluster is unreachable, the bound keeps
+    /// growing and cached values do not expire.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.0.age().unwrap_or(Duration::MAX)
@@ -198,22 +198,25 @@ impl Bucket {
             let reason = "watches do not support sessions; use a client without a session".into();
             return Err(Error::InvalidRequest { reason });
         }
-        Ok(self.client.watches().watch(&self.name, target, || ()))
+        Ok(self
+            .client
+            .watch_registry()
+            .watch(&self.name, target, || ()))
     }
 }
 
 impl Client {
     /// Returns the watch registry shared by this client and its clones.
-    fn watches(&self) -> Arc<WatchRegistry> {
-        self.shared_watches(&self.shared.watches, WatchRegistry::new)
+    fn watch_registry(&self) -> Arc<WatchRegistry> {
+        self.get_or_create_registry(&self.shared.watches, WatchRegistry::new)
     }
 
     /// Returns the separate watch registry for lock waiters.
-    pub(crate) fn lock_watches(&self) -> Arc<WatchRegistry> {
-        self.shared_watches(&self.shared.lock_watches, WatchRegistry::for_locks)
+    pub(crate) fn lock_watch_registry(&self) -> Arc<WatchRegistry> {
+        self.get_or_create_registry(&self.shared.lock_watches, WatchRegistry::for_locks)
     }
 
-    fn shared_watches(
+    fn get_or_create_registry(
         &self,
         slot: &Mutex<Weak<WatchRegistry>>,
         create: fn(Arc<ClusterClient>) -> Arc<WatchRegistry>,

@@ -296,7 +296,7 @@ async fn listings_and_watches_in_a_session_are_rejected() {
 
 /// The response of a linearizable bucket to a write of one key.
 fn fenced(response: Response) -> Response {
-    let keys = vec![response.of_key().unwrap()];
+    let keys = vec![response.into_key_response().unwrap()];
     Response::FencedKeys { keys, token: 17 }
 }
 

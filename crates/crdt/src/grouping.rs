@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_redis::hash_tag_of;
 
 use crate::base::rules::ValueSemantics as _;
-use crate::redis::{Redis, bytes_of};
+use crate::redis::{Redis, unescape};
 
 /// Replaces the bucket name in the partition hash of all buckets with a separator. This colocates a
 /// group across those buckets, so that one write can update several of them.
@@ -79,7 +79,7 @@ impl KeyGrouping {
             KeyGrouping::Separator(separator) => {
                 key.as_bytes()[..key.find(&**separator).unwrap_or(key.len())].into()
             }
-            KeyGrouping::HashTags => match bytes_of(key) {
+            KeyGrouping::HashTags => match unescape(key) {
                 Cow::Borrowed(bytes) => hash_tag_of(bytes).into(),
                 Cow::Owned(bytes) => hash_tag_of(&bytes).to_vec().into(),
             },

@@ -26,7 +26,7 @@ pub struct JsonError {
 pub struct Request {
     /// The operations to apply.
     pub operation: Operation,
-    /// The context as the client sent it, still sealed.
+    /// The causal context, as the opaque token that the client sent.
     pub context: Option<String>,
     /// The idempotency key; see [`OpId`].
     pub op_id: Option<String>,
@@ -54,7 +54,7 @@ pub fn exceeds_item_limit(body: &[u8]) -> bool {
             _ => {}
         }
     }
-    // Allow a few more for `context` and the other keys.
+    // Allow a few extra commas for `context` and the other top-level keys.
     commas > 2 * (NAMED_MAX + 8)
 }
 
@@ -81,16 +81,16 @@ impl Request {
         };
         let context = take_string("context")?;
         let op_id = take_string("op_id")?;
-        let id = op_id.as_deref().map(OpId::of).transpose();
-        id.map_err(|e| error_at("op_id", e.to_string()))?;
+        let id = op_id.as_deref().map(OpId::parse).transpose();
+        id.map_err(|e| json_error("op_id", e.to_string()))?;
         let retry = match body.remove("retry") {
             None => false,
             Some(Json::Bool(retry)) => retry,
             Some(other) => return Err(type_error("retry", "true or false", &other)),
         };
         let operation = parse_operation(&body, "", 0)?;
-        if operation.named() > NAMED_MAX {
-            return Err(error_at("body", NAMES_TOO_MANY.to_owned()));
+        if operation.item_count() > NAMED_MAX {
+            return Err(json_error("body", NAMES_TOO_MANY.to_owned()));
         }
         let is_increment = body.contains_key("increment");
         let unused = [
@@ -101,7 +101,7 @@ impl Request {
             ),
             (
                 "op_id",
-                op_id.is_some() && !operation.counts(),
+                op_id.is_some() && !operation.increments_counter(),
                 "op_id applies only to increments",
             ),
             (
@@ -111,7 +111,7 @@ impl Request {
             ),
         ];
         if let Some((key, _, reason)) = unused.into_iter().find(|(_, is_unused, _)| *is_unused) {
-            return Err(error_at(key, format!("not applicable: {reason}")));
+            return Err(json_error(key, format!("not applicable: {reason}")));
         }
         Ok(Request {
             operation,
@@ -128,7 +128,7 @@ fn parse_operation(
     depth: usize,
 ) -> Result<Operation, JsonError> {
     if depth > DEPTH_MAX {
-        return Err(error_at(
+        return Err(json_error(
             path,
             format!("map nesting too deep (limit {DEPTH_MAX})"),
         ));
@@ -140,7 +140,7 @@ fn parse_operation(
     const KNOWN: [&str; 6] = ["increment", "min", "max", "add", "remove", "update"];
     if let Some(key) = object.keys().find(|key| !KNOWN.contains(&key.as_str())) {
         let problem = "unknown operation; use increment, add, remove or update";
-        return Err(error_at(&child_path(key), problem.to_owned()));
+        return Err(json_error(&child_path(key), problem.to_owned()));
     }
     let texts = |key: &str| -> Result<Vec<String>, JsonError> {
         match object.get(key) {
@@ -165,11 +165,11 @@ fn parse_operation(
         && !has("increment")
     {
         let problem = "requires an increment, such as {\"increment\": -1, \"min\": 0}";
-        return Err(error_at(&child_path(bound), problem.to_owned()));
+        return Err(json_error(&child_path(bound), problem.to_owned()));
     }
     if has("min") && has("max") {
         let problem = "min and max are mutually exclusive";
-        return Err(error_at(&child_path("max"), problem.to_owned()));
+        return Err(json_error(&child_path("max"), problem.to_owned()));
     }
     match (has("increment"), has("add"), has("update"), has("remove")) {
         (true, false, false, false) => {
@@ -211,11 +211,11 @@ fn parse_operation(
                 remove: remove.collect::<Result<_, _>>()?,
             })
         }
-        (false, false, false, false) => Err(error_at(
+        (false, false, false, false) => Err(json_error(
             if path.is_empty() { "body" } else { path },
             "missing operation; use increment, add, remove or update".to_owned(),
         )),
-        _ => Err(error_at(
+        _ => Err(json_error(
             if path.is_empty() { "body" } else { path },
             "mixed operation kinds: increment applies to counters, add to sets, update to maps"
                 .to_owned(),
@@ -257,10 +257,10 @@ fn parse_field_operation(
 
 fn parse_field(name: &str, path: &str) -> Result<Field, JsonError> {
     name.parse()
-        .map_err(|e: FieldError| error_at(path, e.to_string()))
+        .map_err(|e: FieldError| json_error(path, e.to_string()))
 }
 
-fn error_at(path: &str, problem: String) -> JsonError {
+fn json_error(path: &str, problem: String) -> JsonError {
     JsonError {
         at: path.to_owned(),
         problem,
@@ -274,7 +274,7 @@ fn type_error(path: &str, expectation: &str, found: &Json) -> JsonError {
         found.truncate(end.unwrap_or(0));
         found.push('…');
     }
-    error_at(path, format!("expected {expectation}, found {found}"))
+    json_error(path, format!("expected {expectation}, found {found}"))
 }
 
 impl Value {
@@ -358,7 +358,7 @@ fn parse_value(kind: Kind, json: &Json, path: &str, depth: usize) -> Result<Valu
             Ok(Value::Set(elements.collect::<Result<_, _>>()?))
         }
         (Kind::Set, _) => Err(type_error(path, "a non-empty array of strings", json)),
-        (Kind::Map, _) if depth > DEPTH_MAX => Err(error_at(
+        (Kind::Map, _) if depth > DEPTH_MAX => Err(json_error(
             path,
             format!("map nesting too deep (limit {DEPTH_MAX})"),
         )),

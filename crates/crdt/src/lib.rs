@@ -75,7 +75,7 @@
 //! *Merges, hints, read repair, anti-entropy, tombstone garbage collection and missing-value
 //! checks* are the same for all kinds. They must not depend on how many live values a record has.
 //!
-//! *Maintenance.* If a record may contain obsolete items ([`ValueSemantics::dispensable`]), the
+//! *Maintenance.* If a record may contain obsolete items ([`ValueSemantics::pruning_delta`]), the
 //! node periodically queries all primaries, and prunes the items once they all hold the same
 //! record.
 //!
@@ -161,7 +161,7 @@ impl ValueKind {
 
 /// Detects a payload's format from its first bytes. The bucket's kind cannot be used, because a
 /// replica also stores and compares records of buckets that it does not know yet.
-fn format_of(payload: &[u8]) -> &'static dyn Format {
+fn detect_format(payload: &[u8]) -> &'static dyn Format {
     match payload {
         // The LWW prefix starts with `datatypes::FORMAT`, so it must be tested first.
         _ if payload.starts_with(&lww::PREFIX) => &lww::Lww,
@@ -174,19 +174,20 @@ fn format_of(payload: &[u8]) -> &'static dyn Format {
 /// Detects the payload format of a record, skipping expiry entries, which have no payload.
 fn record_format(record: &Record) -> &'static dyn Format {
     let first = record.live().iter().find(|s| !s.is_expiry());
-    format_of(first.map_or(&[], |first| &first.payload))
+    detect_format(first.map_or(&[], |first| &first.payload))
 }
 
-/// Whether a payload only removes other values. Always false for payloads of registers.
+/// Whether a payload has no data of its own and only removes other values. Always false for
+/// payloads of registers.
 #[must_use]
 pub fn is_removal(payload: &[u8]) -> bool {
-    format_of(payload).is_removal(payload)
+    detect_format(payload).is_removal(payload)
 }
 
 /// The number of operation ids in a payload. 0 unless it is an id chunk of a counter.
 #[must_use]
 pub fn operation_ids(payload: &[u8]) -> usize {
-    format_of(payload).operation_ids(payload)
+    detect_format(payload).operation_ids(payload)
 }
 
 /// The size of the counter totals among these items, as it counts toward [`TOTALS_BYTES_MAX`].
@@ -194,7 +195,7 @@ pub fn operation_ids(payload: &[u8]) -> usize {
 pub fn totals_bytes(items: &[Sibling]) -> usize {
     items
         .iter()
-        .filter(|item| format_of(&item.payload).is_total(&item.payload))
+        .filter(|item| detect_format(&item.payload).is_total(&item.payload))
         .map(base::totals::metadata_bytes)
         .sum()
 }
@@ -208,7 +209,7 @@ pub fn sole_value(record: &Record) -> Option<&Sibling> {
         [value, expiry] | [expiry, value] if expiry.is_expiry() => value,
         _ => return None,
     };
-    let header_bytes = format_of(&value.payload).header_bytes(&value.payload);
+    let header_bytes = detect_format(&value.payload).header_bytes(&value.payload);
     header_bytes.map(|_| value)
 }
 
@@ -216,9 +217,9 @@ pub fn sole_value(record: &Record) -> Option<&Sibling> {
 /// value. The header keeps all dots, tombstones, timestamps and expiry times, so an overwrite
 /// computes the same delta from it. Never send it to a client or another replica.
 #[must_use]
-pub fn header_of(record: &Record) -> Option<Record> {
+pub fn record_header(record: &Record) -> Option<Record> {
     let value = sole_value(record)?;
-    let header_bytes = format_of(&value.payload).header_bytes(&value.payload)?;
+    let header_bytes = detect_format(&value.payload).header_bytes(&value.payload)?;
     Some(record.truncated(value.range.dot, header_bytes))
 }
 
@@ -235,7 +236,7 @@ pub fn adds_value(record: &Record, change: &Record) -> bool {
 /// replaced. `None` if there is no data, or if other replicas must confirm the expiry first.
 #[must_use]
 pub fn without_data(payload: &[u8]) -> Option<Bytes> {
-    format_of(payload).without_data(payload)
+    detect_format(payload).without_data(payload)
 }
 
 /// Whether a replica may delete this record's expired data without confirmation from other
@@ -265,7 +266,7 @@ pub fn is_missing_data(record: &Record) -> bool {
 }
 
 fn is_stripped(value: &Sibling) -> bool {
-    format_of(&value.payload).is_missing_data(value)
+    detect_format(&value.payload).is_missing_data(value)
 }
 
 /// Returns the digest that replicas compare. It extends [`Record::digest`] with the dots of values
@@ -274,19 +275,20 @@ fn is_stripped(value: &Sibling) -> bool {
 pub fn compared_digest(record: &Record) -> Digest {
     let lacking = record.live().iter().filter(|value| is_stripped(value));
     let dots: DotSet = lacking.map(|value| value.range.dot).collect();
-    record.digest().lacking(&dots)
+    record.digest().without_payloads(&dots)
 }
 
-/// Reapplies the deletion of expired data in `copy`, one of the merge's inputs, to `merged`. A
+/// Deletes the data from `merged` that its merge input `copy` had already deleted as expired. A
 /// value keeps its data if it is unexpired at `at_ms`, or if its expiry was extended after the
 /// deletion.
 pub fn reapply_data_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
     let mut live = Vec::with_capacity(merged.live().len());
-    for (value, end_ms) in merged.ends() {
+    for (value, end_ms) in merged.live_with_deadlines() {
         let mut value = value.clone();
         if let Some(stripped) = copy.find(value.range.dot)
             && is_stripped(stripped)
-            && let Some(deleted_ms) = format_of(&stripped.payload).expiry_at_deletion_ms(stripped)
+            && let Some(deleted_ms) =
+                detect_format(&stripped.payload).expiry_at_deletion_ms(stripped)
             && has_expired(end_ms, at_ms.min(deleted_ms))
         {
             value.payload = stripped.payload.clone();
@@ -297,7 +299,7 @@ pub fn reapply_data_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
 }
 
 /// Whether an expired value in this record must be retained because it shadows other values, which
-/// are [prunable](ValueSemantics::dispensable).
+/// are [prunable](ValueSemantics::pruning_delta).
 #[must_use]
 pub fn hides_others(record: &Record) -> bool {
     record_format(record).hides_others(record)

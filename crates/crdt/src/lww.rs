@@ -64,7 +64,7 @@ impl ValueSemantics for Lww {
         }))
     }
 
-    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+    fn visible_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
         let value = visible_value(record, now_ms)?;
         Ok(value.into_iter().map(|value| value.dot).collect())
     }
@@ -74,7 +74,7 @@ impl ValueSemantics for Lww {
             latest: latest(record)?
                 .map(|last| last.timestamp)
                 .unwrap_or_default(),
-            ..CausalContext::of(record.live())
+            ..CausalContext::from_siblings(record.live())
         })
     }
 
@@ -82,7 +82,7 @@ impl ValueSemantics for Lww {
         Ok(visible_value(record, now_ms)?.is_some())
     }
 
-    fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
+    fn pruning_delta(&self, record: &Record, now_ms: u64) -> Record {
         cleanup(record, true, now_ms).unwrap_or_default()
     }
 }
@@ -102,8 +102,8 @@ impl Format for Lww {
     }
 
     fn is_missing_data(&self, value: &Sibling) -> bool {
-        // A delete has no expiry time.
-        value.expiry.has_any() && self.is_removal(&value.payload)
+        // A stripped value has the same payload as a delete, but a delete has no expiry time.
+        value.expiry.ever_had_ttl() && self.is_removal(&value.payload)
     }
 
     fn hides_others(&self, _record: &Record) -> bool {
@@ -114,9 +114,9 @@ impl Format for Lww {
 /// The winning write of a last-writer-wins register.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LwwWinner {
-    /// The dot of its write.
+    /// The dot of the write.
     pub dot: Dot,
-    /// When it was written.
+    /// The timestamp of the write.
     pub timestamp: Timestamp,
     /// The value that was passed to [`change`]. `None` if the last write was a delete, or
     /// if the value has expired and its data was deleted.
@@ -149,10 +149,10 @@ pub fn latest(record: &Record) -> Result<Option<LwwWinner>, DecodeError> {
     Ok(latest)
 }
 
-/// Returns `None` if the key was never written, the latest write was a delete, or its value has
-/// expired.
+/// Returns the register's client-visible value. `None` if the key was never written, the latest
+/// write was a delete, or the value has expired.
 fn visible_value(record: &Record, now_ms: u64) -> Result<Option<OpaqueValue>, DecodeError> {
-    let last = latest(record)?.filter(|last| !last.expiry.is_over(now_ms));
+    let last = latest(record)?.filter(|last| !last.expiry.is_expired(now_ms));
     Ok(last.and_then(|last| {
         Some(OpaqueValue {
             dot: last.dot,

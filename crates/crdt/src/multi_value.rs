@@ -50,19 +50,21 @@ impl ValueSemantics for MultiValue {
     }
 
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
-        Ok(view_of(unexpired(record, now_ms).take(SIBLINGS_SHOWN_MAX)))
+        Ok(build_view(
+            unexpired(record, now_ms).take(SIBLINGS_SHOWN_MAX),
+        ))
     }
 
     fn show_all(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
-        Ok(view_of(unexpired(record, now_ms)))
+        Ok(build_view(unexpired(record, now_ms)))
     }
 
-    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+    fn visible_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
         Ok(unexpired(record, now_ms).map(|s| s.range.dot).collect())
     }
 
     fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
-        Ok(CausalContext::of(record.live()))
+        Ok(CausalContext::from_siblings(record.live()))
     }
 
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
@@ -70,17 +72,19 @@ impl ValueSemantics for MultiValue {
     }
 
     fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
-        let digest = Record::digest_of(record, now_ms)?;
+        let digest = Record::decode_digest(record, now_ms)?;
         // Most values have no expiry time, so the record can be empty only if all of its values
         // expired.
-        let has_value = Record::expiries_of(record)?.is_empty() || digest != Digest::empty();
+        let has_value =
+            Record::decode_expiry_times(record)?.is_empty() || digest != Digest::empty();
         Ok(has_value.then_some(digest))
     }
 }
 
 impl Format for MultiValue {
     fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
-        // Shorter payloads represent expiry entries and deleted data.
+        // Keep the header longer than `NO_DATA`, because shorter payloads represent expiry entries
+        // and deleted data.
         Some(NO_DATA.len() + 1).filter(|len| *len <= payload.len())
     }
 
@@ -93,7 +97,7 @@ impl Format for MultiValue {
     }
 }
 
-fn view_of<'a>(live: impl Iterator<Item = &'a Sibling> + Clone) -> Option<RecordView> {
+fn build_view<'a>(live: impl Iterator<Item = &'a Sibling> + Clone) -> Option<RecordView> {
     let values: Vec<OpaqueValue> = live
         .clone()
         .map(|sibling| OpaqueValue {
@@ -104,7 +108,7 @@ fn view_of<'a>(live: impl Iterator<Item = &'a Sibling> + Clone) -> Option<Record
         .collect();
     (!values.is_empty()).then(|| RecordView {
         content: VisibleValue::Whole(values),
-        context: CausalContext::of(live),
+        context: CausalContext::from_siblings(live),
     })
 }
 

@@ -11,7 +11,7 @@ use crate::record::{Key, Value, WriteHistory};
 
 /// The convergence timeout. A region that was down for a minute needs a few seconds.
 const CONVERGED_MAX: Duration = Duration::from_secs(120);
-/// Number of keys that are read at the same time. Each is read from all nodes.
+/// The number of keys that the check reads concurrently. Each key is read from all nodes.
 const KEYS_AT_ONCE: usize = 12;
 /// The maximum number of violations in the error message. The first few suffice for a diagnosis.
 const REPORTED_MAX: usize = 10;

@@ -113,7 +113,7 @@ async fn run(args: &Args) -> Result<(), String> {
         "failed (see error output)"
     };
     let totals = scenario.shop.record.totals();
-    let bytes = scenario.regions.bytes_between() as f64 / 1e6;
+    let bytes = scenario.regions.cross_region_bytes() as f64 / 1e6;
     scenario
         .report
         .add("cross-region traffic (MB)", format!("{bytes:.1}"));

@@ -95,7 +95,7 @@ pub(crate) enum WriteOutcome {
 }
 
 impl WriteOutcome {
-    pub(crate) fn of<T>(result: &Result<T, Error>) -> WriteOutcome {
+    pub(crate) fn from_result<T>(result: &Result<T, Error>) -> WriteOutcome {
         match result {
             Ok(_) => WriteOutcome::Acknowledged,
             Err(error) if error.is_outcome_unknown() => WriteOutcome::Unknown,
@@ -118,7 +118,7 @@ pub(crate) struct OutcomeCounts {
 #[derive(Clone, Default, Debug)]
 struct WriteRecord {
     is_acknowledged: bool,
-    /// Whether an acknowledged put has replaced it.
+    /// Whether an acknowledged put has replaced this value.
     is_replaced: bool,
     /// The values of puts with an unknown outcome that would have replaced this one.
     may_be_replaced_by: Vec<String>,
@@ -128,7 +128,7 @@ struct WriteRecord {
 #[derive(Default, Debug)]
 struct ExpectedState {
     texts: BTreeMap<String, WriteRecord>,
-    /// The smallest and the largest sum that the outcomes allow.
+    /// The smallest and the largest counter value that the write outcomes allow.
     sums: (i64, i64),
     acknowledged: u64,
 }
@@ -165,7 +165,12 @@ impl WriteHistory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn count(&self, key: &Key, outcome: WriteOutcome, change: impl FnOnce(&mut ExpectedState)) {
+    fn record_outcome(
+        &self,
+        key: &Key,
+        outcome: WriteOutcome,
+        change: impl FnOnce(&mut ExpectedState),
+    ) {
         let (keys, totals) = &mut *self.lock();
         let expected = keys.entry(key.clone()).or_default();
         match outcome {
@@ -192,7 +197,7 @@ impl WriteHistory {
         outcome: WriteOutcome,
     ) {
         let is_acknowledged = outcome == WriteOutcome::Acknowledged;
-        self.count(key, outcome, |expected| {
+        self.record_outcome(key, outcome, |expected| {
             let written = expected.texts.entry(text.to_owned()).or_default();
             written.is_acknowledged = is_acknowledged;
             for before in replaced {
@@ -209,7 +214,7 @@ impl WriteHistory {
     /// Records a change of a counter.
     pub(crate) fn record_increment(&self, key: &Key, by: i64, outcome: WriteOutcome) {
         let is_unknown = outcome == WriteOutcome::Unknown;
-        self.count(key, outcome, |expected| {
+        self.record_outcome(key, outcome, |expected| {
             let (least, greatest) = &mut expected.sums;
             *least += if is_unknown { by.min(0) } else { by };
             *greatest += if is_unknown { by.max(0) } else { by };

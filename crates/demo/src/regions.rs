@@ -26,7 +26,7 @@ pub(crate) enum Region {
 }
 
 impl Region {
-    /// In the order in which `quorate init --regions eu,us,ap` assigns the regions to nodes.
+    /// All regions, in the order in which `quorate init --regions eu,us,ap` assigns them to nodes.
     pub(crate) const ALL: [Region; 3] = [Region::Eu, Region::Us, Region::Ap];
 
     pub(crate) fn name(self) -> &'static str {
@@ -43,7 +43,7 @@ impl Region {
         [first, first + 3, first + 6]
     }
 
-    pub(crate) fn others(self) -> [Region; 2] {
+    pub(crate) fn other_regions(self) -> [Region; 2] {
         match self {
             Region::Eu => [Region::Us, Region::Ap],
             Region::Us => [Region::Eu, Region::Ap],
@@ -116,7 +116,7 @@ impl MultiRegionCluster {
 
     /// Drops every packet between this region and the others from now on.
     pub(crate) fn isolate(&self, region: Region) {
-        for other in region.others() {
+        for other in region.other_regions() {
             let cut = Link {
                 cut: true,
                 ..Link::default()
@@ -156,12 +156,12 @@ impl MultiRegionCluster {
     }
 
     /// Counts the files on a region's nodes that contain `mark`.
-    pub(crate) fn files_with(&self, region: Region, mark: &str) -> usize {
+    pub(crate) fn count_files_containing(&self, region: Region, mark: &str) -> usize {
         marks::files_with(&self.cluster, &region.nodes(), mark).len()
     }
 
     /// Runs a `quorate` command in `eu`, and returns its output. No argument may contain a space.
-    pub(crate) async fn quorate(&self, line: &str) -> Result<String, String> {
+    pub(crate) async fn run_cli(&self, line: &str) -> Result<String, String> {
         self.network.place_clients(Region::Eu.nodes()[0]);
         let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>());
         let done = tokio::task::spawn_blocking(move || run(&mut command))
@@ -174,7 +174,7 @@ impl MultiRegionCluster {
     }
 
     /// Returns the total cross-region traffic since the start, in bytes.
-    pub(crate) fn bytes_between(&self) -> u64 {
+    pub(crate) fn cross_region_bytes(&self) -> u64 {
         PAIRS
             .iter()
             .map(|(one, other)| self.network.bytes_between(one.name(), other.name()))

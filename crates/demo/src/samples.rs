@@ -53,7 +53,7 @@ impl Samples {
     }
 
     /// The number of acknowledged writes of a region's clients.
-    pub(crate) fn writes(&self, region: Region) -> usize {
+    pub(crate) fn acknowledged_writes(&self, region: Region) -> usize {
         self.lock().latency.get(&region).map_or(0, Vec::len)
     }
 

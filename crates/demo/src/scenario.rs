@@ -59,7 +59,7 @@ impl Scenario {
         self.shop = Arc::new(ShopWorkload::new());
         for from in Region::ALL {
             workload::start(&self.shop, from, &self.clients[&from]);
-            for to in from.others() {
+            for to in from.other_regions() {
                 let address = self.address(to);
                 workload::start_lag_probe(&self.shop, from, to, &self.clients[&from], address);
             }

@@ -154,7 +154,7 @@ fn render_panel(shop: &ShopWorkload, states: &RegionStates) -> String {
         let state = style(format!("{state:>14}")).fg(colour);
         let latency = shop.samples.recent_latency(region);
         let lag = region
-            .others()
+            .other_regions()
             .into_iter()
             .filter_map(|other| shop.samples.latest_lag((other, region)));
         let [latency, lag] = [latency, lag.reduce(f64::max)]

@@ -18,8 +18,9 @@ use crate::samples::Samples;
 /// The pause between two operations of one kind in one region. The load is small because the demo
 /// shows behaviour and does not measure throughput.
 const WRITE_INTERVAL: Duration = Duration::from_millis(150);
-/// The intervals between the lag probe's writes, and between its polls for each write.
+/// The interval between two writes of the replication lag probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the replication lag probe checks whether its write has arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
 /// The timeout for a new bucket to propagate to all regions.
@@ -130,7 +131,7 @@ impl ShopWorkload {
     }
 
     /// Returns a unique value that starts with `label`.
-    pub(crate) fn text(&self, region: Region, label: &str) -> String {
+    pub(crate) fn unique_text(&self, region: Region, label: &str) -> String {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         format!("{label} {number} from {}", region.name())
     }
@@ -140,16 +141,21 @@ impl ShopWorkload {
         let set = client.bucket(key.bucket).set(&key.name);
         let done = set.add(text).await;
         self.record
-            .record_write(key, text, &[], WriteOutcome::of(&done));
+            .record_write(key, text, &[], WriteOutcome::from_result(&done));
         done.map(drop)
     }
 
     /// Adds `by` to a counter.
-    pub(crate) async fn count(&self, client: &Client, key: &Key, by: i64) -> Result<(), Error> {
+    pub(crate) async fn increment_counter(
+        &self,
+        client: &Client,
+        key: &Key,
+        by: i64,
+    ) -> Result<(), Error> {
         let counter = client.bucket(key.bucket).counter(&key.name);
         let done = counter.add(by).await;
         self.record
-            .record_increment(key, by, WriteOutcome::of(&done));
+            .record_increment(key, by, WriteOutcome::from_result(&done));
         done.map(drop)
     }
 
@@ -165,7 +171,7 @@ impl ShopWorkload {
         let done = put.await;
         let text = String::from_utf8_lossy(value);
         self.record
-            .record_write(key, &text, &[], WriteOutcome::of(&done));
+            .record_write(key, &text, &[], WriteOutcome::from_result(&done));
         done.map(drop)
     }
 
@@ -193,7 +199,7 @@ impl ShopWorkload {
         let put = client.bucket(key.bucket).put(&key.name, text);
         let done = put.context(context).await;
         self.record
-            .record_write(key, text, &siblings, WriteOutcome::of(&done));
+            .record_write(key, text, &siblings, WriteOutcome::from_result(&done));
         done.map(|_| began.elapsed())
     }
 }
@@ -230,17 +236,17 @@ async fn run_operation(
     match kind {
         DataType::Set => {
             let key = Key::new(kind, "carts", format!("cart-{}", random_below(CARTS)));
-            let item = shop.text(region, "item");
+            let item = shop.unique_text(region, "item");
             shop.add(client, &key, &item).await?;
         }
         DataType::Counter => {
             let key = Key::new(kind, "stock", format!("item-{}", random_below(ITEMS)));
             let by = if random_below(4) == 0 { 10 } else { -1 };
-            shop.count(client, &key, by).await?;
+            shop.increment_counter(client, &key, by).await?;
         }
         DataType::MultiValue => {
             let key = Key::new(kind, "profiles", format!("user-{}", random_below(PROFILES)));
-            let text = shop.text(region, "address");
+            let text = shop.unique_text(region, "address");
             return shop.replace(client, &key, &text).await.map(Some);
         }
     }

@@ -79,7 +79,7 @@ pub use http::request::request_id::REQUEST_ID;
 pub use http::serve::serve;
 pub use redis::{CommandCount, Outcome, RedisStats, pop_reply_bytes_max, serve_redis};
 pub use shared::access::{AccessRules, RouteScope};
-pub use shared::backend::{Backend, BoxFuture, Experiment, RequestSource, no_experiments};
+pub use shared::backend::{Backend, BoxFuture, Experiment, RequestSource, experiments_unsupported};
 pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
 pub use shared::listener::Listener;

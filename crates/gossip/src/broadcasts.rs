@@ -61,7 +61,7 @@ pub(crate) struct BroadcastState {
 
 impl BroadcastState {
     /// Records an announcement. Returns whether it is new and must be forwarded.
-    fn record(&mut self, layout: LayoutAnnouncement) -> bool {
+    fn record_announcement(&mut self, layout: LayoutAnnouncement) -> bool {
         let is_new = self
             .layout
             .is_none_or(|known| known.version < layout.version);
@@ -76,8 +76,9 @@ impl BroadcastState {
     pub(crate) fn retain_members(&mut self, known: &BTreeSet<NodeId>) {
         if let Some(LayoutAnnouncement { node, .. }) = self.layout {
             let is_member = known.contains(&node);
-            // A member is only forgotten a day after it went down. By then, this node has received
-            // the layout, or has requested it from all other nodes many times.
+            // Dropping the announcement is safe, because a member is only forgotten a day after it
+            // went down. By then, this node has received the layout, or has requested it from all
+            // other nodes many times.
             if self.is_source_member && !is_member {
                 self.layout = None;
             }
@@ -86,8 +87,8 @@ impl BroadcastState {
     }
 }
 
-/// The broadcasts, shared by foca and this crate. foca owns its broadcast handler and gives no
-/// access to it.
+/// A shared handle to the broadcast state. It is needed because foca owns its broadcast handler and
+/// gives this crate no access to the handler.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BroadcastHandle(Arc<Mutex<BroadcastState>>);
 
@@ -107,7 +108,10 @@ impl BroadcastHandler<Identity> for BroadcastHandle {
         _sender: Option<&Identity>,
     ) -> Result<Option<LayoutBroadcastKey>, WireError> {
         let layout = LayoutAnnouncement::decode(data)?;
-        Ok(self.get().record(layout).then_some(LayoutBroadcastKey))
+        Ok(self
+            .get()
+            .record_announcement(layout)
+            .then_some(LayoutBroadcastKey))
     }
 }
 
@@ -125,10 +129,10 @@ mod tests {
     #[test]
     fn a_new_layout_is_passed_on_once() {
         let mut broadcasts = BroadcastState::default();
-        assert!(broadcasts.record(layout(2)));
-        assert!(!broadcasts.record(layout(2)));
-        assert!(!broadcasts.record(layout(1)));
-        assert!(broadcasts.record(layout(3)));
+        assert!(broadcasts.record_announcement(layout(2)));
+        assert!(!broadcasts.record_announcement(layout(2)));
+        assert!(!broadcasts.record_announcement(layout(1)));
+        assert!(broadcasts.record_announcement(layout(3)));
         broadcasts.retain_members(&BTreeSet::from([NodeId(1)]));
         assert_eq!(broadcasts.layout, Some(layout(3)));
         broadcasts.retain_members(&BTreeSet::new());

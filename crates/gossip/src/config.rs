@@ -30,7 +30,7 @@ const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(15).unwrap();
 /// reach the member, and its refutation must reach the others.
 const SUSPICION_TIME: Duration = Duration::from_secs(6);
 
-/// How long a down member is remembered. Until then, old updates about it cannot bring it back.
+/// How long a down member is remembered. During this time, stale updates cannot mark it alive.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// How often a member requests the full member list from another. This recovers updates for which
@@ -51,7 +51,7 @@ pub(crate) fn config() -> Config {
             frequency: ANNOUNCE_INTERVAL,
             num_members: NonZeroUsize::MIN,
         }),
-        // `Gossip` itself announces to members that are down but reachable.
+        // Disabled, because `Gossip` itself announces to members that are down but reachable.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams {
             frequency: GOSSIP_INTERVAL,

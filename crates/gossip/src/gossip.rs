@@ -28,7 +28,8 @@ pub enum Input<'a> {
     Moved(String),
     /// The deadline returned by [`Gossip::wake_at`] has been reached.
     Wake,
-    /// This node is about to stop. It notifies the others, so that they need not detect it.
+    /// This node is about to stop. It notifies the other members, so that they need not wait for
+    /// failure detection.
     Leave,
 }
 
@@ -275,7 +276,7 @@ impl Gossip {
         self.foca.handle_data(packet, &mut self.runtime).ok()
     }
 
-    /// Switches to the generation after that of `last`.
+    /// Switches this node to a new identity, one generation after `last`.
     fn begin_generation(&mut self, now: Duration, last: Identity) {
         let generation = last.generation.saturating_add(1);
         let next = Identity { generation, ..last };

@@ -14,9 +14,9 @@
 //! - Gossip spreads the latest layout version, but not the layout itself. A node that lacks the
 //!   layout learns which node to request it from.
 //!
-//! Like `quorate-node` this is a state machine: no clock, no socket, and random numbers from a
-//! seed. Its driver passes it packets, the time and the set of connected nodes, and carries out its
-//! outputs.
+//! Like `quorate-node`, this crate is a sans-I/O state machine: it has no clock or socket, and uses
+//! a seeded random number generator. Its driver passes it packets, the time and the set of
+//! connected nodes, and carries out its outputs.
 //!
 //! *Invariant:* no packet is longer than [`PACKET_MAX`].
 //!

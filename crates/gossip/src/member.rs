@@ -27,7 +27,7 @@ pub struct Identity {
     /// The `host:port` at which nodes reach it over QUIC, at most [`ADDRESS_BYTES_MAX`] long. Empty
     /// if the address in the layout is to be used.
     pub quic: String,
-    /// The node's HTTP `host:port`, with the same limit. Empty if unknown.
+    /// The node's HTTP `host:port`, at most [`ADDRESS_BYTES_MAX`] long. Empty if unknown.
     pub http: String,
 }
 
@@ -49,11 +49,11 @@ impl Identity {
     /// A placeholder identity for a node known only by its id. Any identity that the node itself
     /// announces supersedes it.
     pub(crate) fn unknown(node: NodeId) -> Identity {
-        Identity::short(node, 0)
+        Identity::from_node_and_generation(node, 0)
     }
 
     /// The short form in which packets identify their receiver: node and generation only.
-    pub(crate) fn short(node: NodeId, generation: u64) -> Identity {
+    pub(crate) fn from_node_and_generation(node: NodeId, generation: u64) -> Identity {
         Identity {
             node,
             generation,
@@ -117,6 +117,6 @@ pub enum State {
 pub struct Member {
     /// The member's identity.
     pub identity: Identity,
-    /// Its state, as seen by this node.
+    /// The member's state, as seen by this node.
     pub state: State,
 }

@@ -54,7 +54,7 @@ impl StaleGenerationNotice {
         packet
     }
 
-    /// Returns `None` for one of foca's packets.
+    /// Decodes a notice. Returns `None` if the packet belongs to foca's protocol instead.
     pub(crate) fn decode(mut packet: &[u8]) -> Result<Option<StaleGenerationNotice>, WireError> {
         if read_u8(&mut packet)? != kind::OUTDATED {
             return Ok(None);
@@ -224,7 +224,7 @@ fn put_identity(buf: &mut impl BufMut, identity: &Identity) {
 
 fn read_short_identity(buf: &mut impl Buf) -> Result<Identity, WireError> {
     let node = NodeId(read_u64(buf)?);
-    Ok(Identity::short(node, read_u64(buf)?))
+    Ok(Identity::from_node_and_generation(node, read_u64(buf)?))
 }
 
 fn read_identity(buf: &mut impl Buf) -> Result<Identity, WireError> {
@@ -235,7 +235,8 @@ fn read_identity(buf: &mut impl Buf) -> Result<Identity, WireError> {
     Ok(identity)
 }
 
-/// Reads a string. These are displayed to users, so control characters and whitespace are rejected.
+/// Reads a string. Rejects control characters and whitespace, because the string is displayed to
+/// users.
 fn read_string(buf: &mut impl Buf, max: usize) -> Result<String, WireError> {
     let length = usize::from(read_u8(buf)?);
     if length > max || buf.remaining() < length {

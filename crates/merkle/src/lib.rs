@@ -83,7 +83,7 @@ impl HashSum {
     }
 }
 
-/// All positions that share a prefix of 0 to 8 whole bytes.
+/// A range of key hashes (positions) that share a prefix of 0 to 8 whole bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Range {
     /// The lowest position.
@@ -191,7 +191,7 @@ impl Range {
     }
 }
 
-/// Computes the sums of a range's parts from its keys, one key at a time.
+/// Computes the hash sums of a range's 256 child ranges from its keys, one key at a time.
 #[derive(Clone, Debug)]
 pub struct RangeHasher {
     range: Range,
@@ -217,7 +217,7 @@ impl RangeHasher {
         }
     }
 
-    /// Returns the sums of the non-empty parts, in ascending order.
+    /// Returns the index and hash sum of each non-empty child range, in ascending order.
     #[must_use]
     pub fn finish(self) -> Vec<(u8, HashSum)> {
         self.parts

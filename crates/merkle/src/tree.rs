@@ -2,13 +2,14 @@
 
 use crate::{HashSum, Range};
 
-/// The sum and key count of each of the root's 256 parts. A part with many keys may be *detailed*,
-/// which means that it also caches the sums of its own 256 parts. Deeper sums are computed from the
-/// keys on demand, so a tree takes 8 KiB plus 4 KiB per detailed part.
+/// The cached upper levels of a Merkle tree: the hash sum and key count of each of the root's 256
+/// child ranges (*parts*). A part with many keys may be *detailed*, which means that it also caches
+/// the sums of its own 256 children. Deeper sums are computed from the keys on demand, so a tree
+/// takes 8 KiB plus 4 KiB per detailed part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
     parts: Vec<ChildHashes>,
-    /// Whether a part becomes detailed with its first key.
+    /// Whether each child of the root starts caching second-level sums when it gets its first key.
     adds_details: bool,
 }
 
@@ -44,7 +45,7 @@ impl Tree {
         }
     }
 
-    /// Discards the second-level sums of parts with fewer than `keys_min` keys.
+    /// Discards the second-level sums of the root's children that have fewer than `keys_min` keys.
     pub fn drop_details(&mut self, keys_min: usize) {
         self.adds_details = false;
         for part in &mut self.parts {
@@ -54,7 +55,7 @@ impl Tree {
         }
     }
 
-    /// Returns the largest key count among the parts without second-level sums.
+    /// Returns the largest key count among the root's children that have no second-level sums.
     #[must_use]
     pub fn most_keys_without_details(&self) -> usize {
         self.parts
@@ -103,16 +104,16 @@ impl Tree {
         self.parts.iter().all(|part| part.count == 0)
     }
 
-    /// Returns the sums of the root's non-empty parts, in ascending order.
+    /// Returns the index and hash sum of each non-empty child of the root, in ascending order.
     #[must_use]
     pub fn children(&self) -> Vec<(u8, HashSum)> {
         non_empty_parts(self.parts.iter().map(|part| part.sum))
     }
 
-    /// Returns a range's key count and the sums of its non-empty parts, or `None` if they are not
-    /// cached.
+    /// Returns a range's key count and the hash sums of its non-empty child ranges, or `None` if
+    /// they are not cached.
     #[must_use]
-    pub fn hashes_in(&self, range: Range) -> Option<(u64, Vec<(u8, HashSum)>)> {
+    pub fn cached_range_hashes(&self, range: Range) -> Option<(u64, Vec<(u8, HashSum)>)> {
         let part = &self.parts[usize::from(Range::ALL.part(range.first()))];
         match (range.depth(), &part.details) {
             (0, _) => Some((self.count(), self.children())),
@@ -121,8 +122,8 @@ impl Tree {
         }
     }
 
-    /// Encodes each non-empty part as its index, key count, sum, a flag for second-level sums, and
-    /// those sums. All numbers are big-endian.
+    /// Encodes each non-empty child of the root as its index, key count, hash sum, a flag for
+    /// second-level sums, and those sums. All numbers are big-endian.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -168,7 +169,7 @@ impl ChildHashes {
     }
 }
 
-/// Pairs each of 256 sums with its index, omitting the empty parts.
+/// Pairs each of 256 hash sums with its index, omitting empty child ranges.
 fn non_empty_parts(sums: impl Iterator<Item = HashSum>) -> Vec<(u8, HashSum)> {
     (0..=255u8)
         .zip(sums)
@@ -198,7 +199,7 @@ mod tests {
         }
         tree.drop_details(100);
         assert_eq!(tree.most_keys_without_details(), 2);
-        assert_eq!(tree.hashes_in(Range::ALL.child(0)), None);
+        assert_eq!(tree.cached_range_hashes(Range::ALL.child(0)), None);
 
         let mut hasher = RangeHasher::new(large);
         for position in in_large {
@@ -206,7 +207,10 @@ mod tests {
             tree.add(position, leaf(position, &[2; 16]));
             hasher.add(position, leaf(position, &[2; 16]));
         }
-        assert_eq!(tree.hashes_in(large), Some((200, hasher.finish())));
+        assert_eq!(
+            tree.cached_range_hashes(large),
+            Some((200, hasher.finish()))
+        );
 
         let encoded = tree.encode();
         assert_eq!(Tree::decode(&encoded), Some(tree));

@@ -30,18 +30,20 @@ const LIMIT_MIN: usize = 64;
 const TIME_PER_WEIGHT: Duration = Duration::from_micros(250);
 /// The weight at which a request is considered heavy.
 const HEAVY_WEIGHT: usize = 8;
-/// While an overloaded node also serves light requests, a heavy queue gets at most 1/`HEAVY_SHARE`
-/// of its time. Otherwise each step of a light request would wait for a heavy step, on every node.
+/// While an overloaded node also serves light requests, a queue of heavy requests gets at most
+/// 1/`HEAVY_SHARE` of the thread's time. Otherwise a light request would wait behind a heavy one on
+/// every node that it passes through.
 const HEAVY_SHARE: u32 = 2;
 /// The half-life of the measured cost of a flow.
 const USAGE_HALF_LIFE: Duration = Duration::from_secs(1);
 /// A batch with more writes than this is large. A batch of this size costs about as much as ten
 /// gets.
 const SMALL_BATCH_WRITES: usize = 32;
-/// The limit is lifted, and a queue stops shedding, after this long without being needed.
+/// The concurrency limit is lifted once it has not been needed for this long. A queue stops
+/// shedding after the same time.
 const RECOVERY: Duration = Duration::from_secs(1);
-/// A request in flight for longer stops counting against the limit, because it is probably waiting
-/// for a failed node.
+/// A request that is in flight for longer than this stops counting against the concurrency limit,
+/// because it is probably waiting for a failed node.
 const IN_FLIGHT_TIME_MAX: Duration = Duration::from_secs(1);
 /// A queue starts shedding once it has been non-empty for this long, so shorter bursts are
 /// absorbed.
@@ -74,7 +76,7 @@ pub struct Permit {
 pub enum AdmissionDecision<T> {
     /// Pass the request to the node.
     Admitted(T, Permit),
-    /// Reject it as overloaded.
+    /// Reject the request because the node is overloaded.
     Shed(T),
 }
 
@@ -111,9 +113,10 @@ struct QueueUsage {
     paced_until: Time,
     /// The total weight of the queue's requests in flight.
     in_flight: usize,
-    /// The number of finished requests, and the thread time of all requests. Both decay with
-    /// [`USAGE_HALF_LIFE`]. A new queue looks expensive until its first requests finish.
+    /// The number of finished requests. It decays with [`USAGE_HALF_LIFE`].
     requests: u32,
+    /// The thread time spent on all requests, including unfinished ones, so a new queue looks
+    /// expensive until its first requests finish. It decays like `requests`.
     time: Duration,
 }
 
@@ -150,7 +153,8 @@ pub struct AdmissionController<T> {
     limit: ConcurrencyLimit,
 }
 
-/// The concurrency limit, and the samples of the current interval. All counts are weights.
+/// The concurrency limit, and the latency samples of the current interval. Each request counts with
+/// its weight.
 #[derive(Debug, Default)]
 struct ConcurrencyLimit {
     weight: Option<usize>,
@@ -221,7 +225,7 @@ impl RequestCost {
     /// client data need admission, so operators can still reach an overloaded node. Redis
     /// transactions with a reservation are also exempt, because admitted requests wait for them.
     #[must_use]
-    pub fn of(flow: Flow, header: &Header, request: &Request) -> Option<RequestCost> {
+    pub fn for_request(flow: Flow, header: &Header, request: &Request) -> Option<RequestCost> {
         let keys = match request {
             Request::Write(write) => &write.keys[..],
             Request::Get(_) | Request::List(_) => &[],
@@ -360,7 +364,8 @@ impl<T> AdmissionController<T> {
             .heads()
             .take(CANDIDATES_MAX)
             .find(|(class, head)| {
-                // With only a few requests, none is shed, so an overdue one may exceed the limit.
+                // A node with only a few requests sheds none, so an overdue request is admitted
+                // even if it exceeds the concurrency limit.
                 self.may_admit(now, *class)
                     || (!self.has_enough_requests_to_shed() && head.is_overdue(now))
             })
@@ -368,7 +373,8 @@ impl<T> AdmissionController<T> {
         if next.is_none() {
             self.limit.expires_at = now.after(RECOVERY);
         }
-        // A burst of large values is no reason to shed while the limit has room.
+        // If large values exceed the queues' memory limit, admit requests instead of shedding them,
+        // as long as the concurrency limit allows it.
         let may_begin = may_begin || self.queued_bytes > QUEUED_BYTES_MAX;
         let admitted = if may_begin { next } else { None };
         let Some(class) = admitted else {

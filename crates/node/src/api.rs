@@ -31,10 +31,10 @@ pub enum Input {
     MergeDropped(MergeRequest),
     /// The disk has made progress: these are the latest commits that are written and synced.
     Durable(DurableWatermark),
-    /// A write or sync failed. Nothing after it may be acknowledged.
+    /// A disk write or sync failed. The node must not acknowledge any later commit.
     DiskFailed(String),
-    /// A [`Storage::prefetch`](quorate_storage::Storage::prefetch) has completed. One input may
-    /// cover several tickets.
+    /// A [`Storage::prefetch`](quorate_storage::Storage::prefetch) has completed. One such input
+    /// may stand for several completed prefetches.
     Prefetched,
     /// A peer became reachable.
     Up(NodeId),
@@ -145,7 +145,7 @@ impl WorkClass {
     }
 
     /// Returns the class in which an exchange runs.
-    pub(crate) fn of_exchange(is_routine: bool) -> WorkClass {
+    pub(crate) fn for_exchange(is_routine: bool) -> WorkClass {
         if is_routine {
             WorkClass::AntiEntropy
         } else {
@@ -381,7 +381,7 @@ pub struct SlowRequest {
     pub outcome: &'static str,
     /// How long the request took on this node.
     pub took: Duration,
-    /// Whether another node coordinated it.
+    /// Whether the request was forwarded to another node, which coordinated it.
     pub forwarded: bool,
     /// The nodes that responded, in response order, each with the time since the request was
     /// accepted.

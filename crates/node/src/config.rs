@@ -156,17 +156,19 @@ pub struct Limits {
     /// or 300 ms if a packet is lost. With more than a second, requests for nodes that do not
     /// return would pile up.
     pub reconnect_grace: Duration,
-    /// How much work a job, such as a scan, does before it yields to requests. One unit corresponds
-    /// to reading one small record, and 512 units take about half a millisecond.
+    /// The work budget of one *time slice*: how much a long job, such as a scan, does before it
+    /// yields to requests. One work unit corresponds to reading one small record, and 512 units
+    /// take about half a millisecond.
     pub slice_units: usize,
     /// The minimum number of rows for a range delete; fewer rows are deleted individually. With a
     /// much lower threshold, range tombstones would slow down reads.
     pub range_delete_rows_min: usize,
-    /// The shortest pause after a step of background work. Production nodes do not
-    /// pause. The simulator does, to test what happens between two slices.
+    /// The minimum pause between two time slices of a background job. It is zero in production. The
+    /// simulator sets it to test requests and faults that interrupt a job halfway.
     pub slice_pause: Duration,
-    /// The size above which a page of a dot clock is split. The simulator has smaller pages,
-    /// because its clocks have few holes.
+    /// The size in bytes above which a stored page of a vnode's dot clock is split. The simulator
+    /// uses a lower value, because its dot clocks have too few gaps to fill a page of the default
+    /// size.
     pub clock_page_bytes: usize,
     /// The maximum size of the [`DotCache`](quorate_causal::DotCache), in bytes.
     pub dot_cache_bytes: usize,
@@ -178,8 +180,8 @@ pub struct Limits {
     /// record of a smaller value is hardly larger than its header.
     pub header_value_bytes_min: usize,
     /// A record with at least this many items is stored as a snapshot and a delta, and may be
-    /// cached. Raising it for existing data can leave unused snapshots on disk until their bucket
-    /// is dropped.
+    /// cached. Raising this threshold for existing data can leave unused snapshots on disk until
+    /// their bucket is dropped.
     pub snapshot_items_min: usize,
     /// See [`quorate_crdt::Limits::chunk_ids_max`].
     pub chunk_ids_max: usize,

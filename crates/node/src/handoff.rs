@@ -25,14 +25,16 @@ use crate::replica::rows::hints::{Hint, HintKey, hint_prefetch_targets};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The maximum number of hints and bytes per slice. Even with a large record, a slice takes at most
-/// a few milliseconds.
+/// The maximum number of hints that are sent per time slice.
 const SLICE_COUNT: usize = 32;
+/// The maximum size of the hints that are sent per time slice. Even with a large record, sending
+/// them takes at most a few milliseconds.
 const SLICE_BYTES: usize = 128 * 1024;
-/// The maximum number of unacknowledged hints and bytes per target. This is enough to fill one of
-/// the target's group commits, but too little to delay its requests. The limit is per target, so
-/// that a slow target does not hold up the others.
+/// The maximum number of unacknowledged hints per target. This is enough to fill one of the
+/// target's group commits, but too little to delay its requests. The limit is per target, so that a
+/// slow target does not hold up the others.
 const IN_FLIGHT_COUNT: usize = 128;
+/// Like `IN_FLIGHT_COUNT`, for the total size of a target's unacknowledged hints.
 const IN_FLIGHT_BYTES: usize = 1024 * 1024;
 /// A hint is resent if it is not acknowledged within this time. The timeout is extended for a node
 /// that has been slower before.
@@ -42,8 +44,8 @@ const PASS_EVERY: Duration = Duration::from_millis(200);
 /// The pause after a target rejected a hint. It doubles with each rejection, up to the maximum.
 const BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
 
-/// Failures that a restart or layout change can also cause are logged as warnings once they last
-/// this long.
+/// Handoff failures that a restart or layout change could explain are logged as warnings only once
+/// they have lasted this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// A hint that was sent and is not acknowledged yet.
@@ -91,10 +93,11 @@ pub(crate) struct Handoff {
     /// *misplaced* hint: one that must go to a node other than its target, or that belongs to a
     /// keyspace that this node must no longer store.
     moved: BTreeSet<NodeId>,
-    /// The target of the last slice.
+    /// The target whose hints were sent most recently.
     last: Option<NodeId>,
     prefetch: Prefetch<NodeId>,
-    /// Only logging uses this. Unlike `targets`, it survives reconnects, as a link may flap.
+    /// The recent failures per target, used only for logging. Unlike `targets`, this map survives
+    /// reconnects, because a link may flap.
     failures: BTreeMap<NodeId, FailureStreak>,
 }
 
@@ -125,7 +128,7 @@ impl Worker for Handoff {
         next.chain(expiry).min()
     }
 
-    /// Expires timed-out hints, and sends one slice of hints to the next target.
+    /// Expires timed-out hints, and sends one batch of hints to the next target.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         let timed_out: Vec<RequestId> = self
@@ -135,7 +138,7 @@ impl Worker for Handoff {
             .map(|(id, _)| *id)
             .collect();
         for id in timed_out {
-            if let Some(sent) = self.take(id) {
+            if let Some(sent) = self.take_in_flight_hint(id) {
                 self.log_failed_hint(cx, &sent, Cause::expected("request timed out"));
             }
         }
@@ -179,7 +182,7 @@ impl Worker for Handoff {
         let from = progress.from.take();
         let hints = cx
             .replica
-            .hints_for(target, from.as_deref(), SLICE_COUNT, SLICE_BYTES);
+            .next_hint_page(target, from.as_deref(), SLICE_COUNT, SLICE_BYTES);
         let mut bytes = 0;
         match hints {
             Ok(page) => {
@@ -222,7 +225,7 @@ impl Worker for Handoff {
 }
 
 impl Handoff {
-    fn take(&mut self, id: RequestId) -> Option<InFlightHint> {
+    fn take_in_flight_hint(&mut self, id: RequestId) -> Option<InFlightHint> {
         let sent = self.sent.remove(&id)?;
         self.rows.remove(&sent.hint.row);
         if let Some((count, bytes)) = self.in_flight.get_mut(&sent.target) {
@@ -241,7 +244,7 @@ impl Handoff {
 
     /// Restarts a target's handoff from its first hint, because the hints in flight may be lost.
     /// Call this when the target becomes unreachable, and when it becomes reachable again.
-    pub(crate) fn forget(&mut self, cx: &mut NodeContext, target: NodeId) {
+    pub(crate) fn restart_for_target(&mut self, cx: &mut NodeContext, target: NodeId) {
         let lost: Vec<RequestId> = self
             .sent
             .iter()
@@ -249,7 +252,7 @@ impl Handoff {
             .map(|(id, _)| *id)
             .collect();
         for id in lost {
-            if let Some(sent) = self.take(id) {
+            if let Some(sent) = self.take_in_flight_hint(id) {
                 self.log_failed_hint(cx, &sent, Cause::expected("connection lost"));
             }
         }
@@ -415,7 +418,7 @@ impl Handoff {
         if self.sent.get(&id).is_none_or(|s| s.to != from) {
             return false;
         }
-        let Some(sent) = self.take(id) else {
+        let Some(sent) = self.take_in_flight_hint(id) else {
             return false;
         };
         let InFlightHint {

@@ -1,4 +1,4 @@
-//! Host statistics. The driver supplies them, because the sans-I/O core reads no clock and no file
+//! Host statistics. The driver supplies them, because the sans-I/O node reads no clock and no file
 //! system.
 
 use std::collections::BTreeMap;
@@ -30,8 +30,8 @@ pub struct HostStats {
     /// Whether the node's thread was hardly ever idle since the last report.
     pub is_saturated: bool,
     /// The node's wall clock, in milliseconds since the Unix epoch. 0 if unknown. The expiry times
-    /// and timestamps of values are based on it. Between two reports, the core adds the time that
-    /// has passed since the last one.
+    /// and timestamps of values are based on it. Between two reports, the node adds the monotonic
+    /// time that has passed since the last one.
     pub clock_ms: u64,
     /// The validity of the node's certificate.
     pub certificate: CertificateValidity,

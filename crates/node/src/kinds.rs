@@ -4,7 +4,8 @@
 use quorate_crdt::{Action, Operation, ValueKind, ValueSemantics};
 use quorate_protocol::{BucketKind, is_redis_database};
 
-/// The kind of a *database*: a bucket that a frontend creates at its first write, and can clear.
+/// The bucket kind of a Redis *database*: a bucket that a frontend creates at its first write, and
+/// can clear.
 pub(crate) const DATABASE_KIND: BucketKind = BucketKind::Redis;
 
 /// Whether a frontend may create a database with this name.
@@ -26,7 +27,7 @@ pub(crate) fn may_exceed_limits(operation: &Operation) -> bool {
     }
 }
 
-/// The first kind whose buckets support an action.
+/// Returns the first bucket kind that supports `action`.
 pub(crate) fn kind_supporting(action: &Action) -> Option<BucketKind> {
     BucketKind::ALL
         .into_iter()

@@ -17,7 +17,8 @@ use quorate_storage::StorageError;
 
 use crate::time::Time;
 
-/// Each warning appears at most this often per window. A damaged file may have millions of keys.
+/// Each warning is logged at most this often per rate limit window. Otherwise a damaged file could
+/// cause a warning for each of millions of keys.
 const WARNINGS_PER_WINDOW: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
 
@@ -32,7 +33,7 @@ macro_rules! log_debug {
 /// Like [`log_debug`], but logs a warning. Lines over the rate limit are demoted to `debug`.
 macro_rules! log_warn {
     ($cx:expr, $message:literal $(, $field:ident = $value:expr)* $(,)?) => {
-        if let Some(suppressed) = $cx.warning_limiter.admit($cx.now, $message) {
+        if let Some(suppressed) = $cx.warning_limiter.try_admit_warning($cx.now, $message) {
             tracing::warn!(
                 node = $cx.name_of($cx.config.me),
                 $($field = $value,)*
@@ -114,7 +115,7 @@ impl Cause {
 
 impl From<&Rejection> for Cause {
     fn from(rejection: &Rejection) -> Self {
-        // `Rejection::of_key` puts the quoted key in front of a message.
+        // `Rejection::with_key_prefix` puts the quoted key in front of a message.
         let has_key = |message: &str| message.starts_with('\'');
         match rejection {
             Rejection::Corrupt(_) => Cause::abnormal("corrupt data"),
@@ -189,7 +190,7 @@ struct Window {
 impl WarningLimiter {
     /// Returns `None` if this warning is over its limit. Otherwise returns how many were suppressed
     /// since the last admitted one.
-    pub(crate) fn admit(&mut self, now: Time, message: &'static str) -> Option<u64> {
+    pub(crate) fn try_admit_warning(&mut self, now: Time, message: &'static str) -> Option<u64> {
         let window = self.windows.entry(message).or_default();
         if now >= window.ends_at {
             window.ends_at = now.after(WINDOW);

@@ -40,8 +40,9 @@ pub(crate) enum Permission {
     ProposeLayouts,
     /// Coordinate any other request (rule L1).
     Coordinate,
-    /// Coordinate although no replica is reachable. A node that is still joining may have missed
-    /// the creation of a bucket, even of one whose creation requires all nodes (rule L1).
+    /// Coordinate a request although no replica of its key is reachable. A joining node may not,
+    /// because it may have missed the creation of a bucket, even one that requires all nodes (rule
+    /// L1).
     CoordinateAsFallback,
     /// Mark a vnode as complete, or report the end of a bootstrap.
     FinishRecovery,
@@ -65,7 +66,7 @@ pub(crate) enum Permission {
 
 impl Permission {
     /// The permission for a read. A strict read must not miss acknowledged writes.
-    pub(crate) fn to_read(is_strict: bool) -> Self {
+    pub(crate) fn for_read(is_strict: bool) -> Self {
         if is_strict {
             Permission::ServeQuorumReads
         } else {

@@ -1,9 +1,9 @@
-//! Monotonic time, as an input of the sans-I/O core.
+//! Monotonic time, as an input of the sans-I/O node.
 
 use std::time::Duration;
 
-/// Microseconds since an origin chosen by the driver. It never decreases. The core receives it with
-/// each input, and never reads a clock itself.
+/// Microseconds since an origin chosen by the driver. It never decreases. The node receives the
+/// time with each input, and never reads a clock itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Time(pub u64);
 

@@ -18,7 +18,7 @@ use quorate_protocol::{
 
 use crate::quotas::{Account, CredentialQuotas, Reservation, Resource};
 
-/// The default memory limit for a node's notifications, in bytes.
+/// The default memory limit for a node's notification backlogs, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
 
 /// How long a long poll waits for notifications. An empty response confirms that the listener has
@@ -28,17 +28,19 @@ pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
 pub(crate) const POLL_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a listener remains registered after its last poll's wait has elapsed.
 const LISTENER_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// How long a changed key is kept.
+/// How long a key change notification is kept.
 const CHANGE_AGE_MAX: Duration = Duration::from_secs(3);
-/// How long a message is kept. A listener that cannot reach the node for longer has a gap.
+/// How long a pub/sub message is kept. A listener that is disconnected for longer misses messages,
+/// and is notified of the gap.
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How often expired items, listeners and long polls are swept.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// The size in bytes at which a response is cut off, indexed by [`Topic`]: changes, then messages.
 const RESPONSE_BYTES: [usize; 2] = [128 << 10, 1 << 20];
-/// [`BacklogTable::responses`] stops serving polls once its responses reach this size, in bytes.
+/// [`BacklogTable::take_responses`] stops serving polls once its responses reach this size, in
+/// bytes.
 const ITERATION_BYTES: usize = 8 << 20;
-/// The maximum size of an item other than a message, in bytes.
+/// The maximum size of an appended item other than a pub/sub message, in bytes.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of listeners that a backlog tracks. Additional listeners still receive its
 /// items.
@@ -54,7 +56,8 @@ struct ItemPosition {
 /// The latest items of one topic of one bucket.
 #[derive(Debug)]
 struct Backlog {
-    /// Charges the backlog and its items to the credential that created it.
+    /// The quota reservation that charges the backlog and its items to the credential that created
+    /// the backlog.
     lease: Reservation,
     items: VecDeque<(ItemPosition, Notification)>,
     bytes: usize,
@@ -100,12 +103,12 @@ pub struct BacklogStats {
 /// The backlogs of one node. `W` identifies the recipient of a response.
 ///
 /// The driver passes on requests and changed keys. After each iteration, and a few times a second,
-/// it calls [`BacklogTable::responses`] and [`BacklogTable::take_watched_buckets`].
+/// it calls [`BacklogTable::take_responses`] and [`BacklogTable::take_watched_buckets`].
 #[derive(Debug)]
 pub struct BacklogTable<W> {
     run: u64,
     bytes_max: usize,
-    /// The number of the next item.
+    /// The sequence number of the next item.
     next: u64,
     /// The backlogs of each [`Topic`], by bucket name.
     backlogs: [BTreeMap<String, Backlog>; 2],
@@ -149,14 +152,14 @@ impl<W> BacklogTable<W> {
         }
     }
 
-    /// Submits a request. [`BacklogTable::responses`] returns the response, now or later.
+    /// Submits a request. [`BacklogTable::take_responses`] returns the response, now or later.
     pub fn submit(&mut self, now: Duration, waiter: W, action: NotifyAction) {
-        self.submit_as(now, None, waiter, action);
+        self.submit_with_credential(now, None, waiter, action);
     }
 
     /// Like [`BacklogTable::submit`], but charged to a credential's quota. Returns whether the
     /// request was rejected because that quota is exhausted.
-    pub fn submit_as(
+    pub fn submit_with_credential(
         &mut self,
         now: Duration,
         credential: Option<&str>,
@@ -174,7 +177,8 @@ impl<W> BacklogTable<W> {
                 Ok(lease) => return self.polls.push((waiter, poll, now, lease)),
                 Err(rejection) => Response::Rejected(rejection),
             },
-            // The next message of this publisher must not overtake its earlier ones.
+            // Defer the rejection, so that the publisher's next message, sent through another node,
+            // cannot overtake its earlier messages.
             NotifyAction::Append(..) if self.is_closed => return self.late_publishers.push(waiter),
             NotifyAction::Append(bucket, item) => self
                 .append(now, account, &bucket, item)
@@ -184,7 +188,7 @@ impl<W> BacklogTable<W> {
     }
 
     /// Records that a key has changed on this node.
-    pub fn changed(&mut self, now: Duration, bucket: &str, key: String) {
+    pub fn record_change(&mut self, now: Duration, bucket: &str, key: String) {
         self.stats.changes += 1;
         self.push(now, Topic::Changes, bucket, Notification::Changed(key));
     }
@@ -224,7 +228,7 @@ impl<W> BacklogTable<W> {
     /// Returns the responses that are due, or only the first few if they are large.
     /// `layout_version` and `generation_of` supply the node's current layout version and bucket
     /// generations.
-    pub fn responses(
+    pub fn take_responses(
         &mut self,
         now: Duration,
         layout_version: u64,
@@ -244,7 +248,7 @@ impl<W> BacklogTable<W> {
                 }
                 let generations = poll.buckets.iter().map(|b| u64::from(generation_of(b)));
                 let notifications =
-                    self.notifications(&poll, arrived_at, layout_version, generations.sum());
+                    self.build_poll_response(&poll, arrived_at, layout_version, generations.sum());
                 let items = notifications.items.iter().flat_map(|(_, items)| items);
                 bytes += items.map(Notification::bytes).sum::<usize>();
                 self.stats.gaps +=
@@ -263,7 +267,7 @@ impl<W> BacklogTable<W> {
     }
 
     /// Returns a bucket's backlog, creating it if necessary.
-    fn backlog(
+    fn get_or_create_backlog(
         &mut self,
         now: Duration,
         account: &mut Account,
@@ -319,7 +323,9 @@ impl<W> BacklogTable<W> {
         let is_closed = self.is_closed;
         let has_all = poll.position.is_some_and(|p| p.run == self.run && p.is_end);
         for bucket in &poll.buckets {
-            let listeners = &mut self.backlog(now, account, poll.topic, bucket)?.listeners;
+            let listeners = &mut self
+                .get_or_create_backlog(now, account, poll.topic, bucket)?
+                .listeners;
             let has_room =
                 listeners.len() < LISTENERS_MAX || listeners.contains_key(&poll.listener);
             if !is_closed && has_room {
@@ -342,9 +348,9 @@ impl<W> BacklogTable<W> {
         bucket: &str,
         item: Notification,
     ) -> Result<u32, Rejection> {
-        let backlog = self.backlog(now, account, Topic::Messages, bucket)?;
+        let backlog = self.get_or_create_backlog(now, account, Topic::Messages, bucket)?;
         let listeners = backlog.listeners.len();
-        // An item must fit into the half that a full backlog keeps.
+        // When a backlog is full, eviction keeps half of it. An item must fit into that half.
         let limit = match item {
             Notification::Changed(_) => {
                 let reason = "clients cannot publish change notifications";
@@ -420,8 +426,8 @@ impl<W> BacklogTable<W> {
         }
     }
 
-    /// Returns the sequence number of the first item that a poll requests, or `None` unless its
-    /// position belongs to the node's current run.
+    /// Returns the sequence number of the first item that a poll requests. Returns `None` if the
+    /// poll has no position, or one from before this node last started.
     fn first_requested_number(&self, poll: &LongPoll) -> Option<u64> {
         poll.position
             .filter(|position| position.run == self.run)
@@ -450,7 +456,7 @@ impl<W> BacklogTable<W> {
     }
 
     /// Builds the response to a long poll that arrived at `arrived_at`.
-    fn notifications(
+    fn build_poll_response(
         &self,
         poll: &LongPoll,
         arrived_at: Duration,
@@ -461,7 +467,8 @@ impl<W> BacklogTable<W> {
         let since = arrived_at.saturating_sub(Duration::from_millis(poll.age_ms));
         let is_wanted =
             |mark: ItemPosition| start.map_or(mark.at >= since, |start| mark.number >= start);
-        // The listener never saw the end of the previous run, so the node must have crashed.
+        // The listener's position predates this node's restart and is not an end-of-stream marker,
+        // so the node must have crashed.
         let has_crashed = start.is_none() && poll.position.is_some_and(|p| !p.is_end);
 
         let mut gaps = Vec::new();
@@ -478,7 +485,7 @@ impl<W> BacklogTable<W> {
             if has_gap {
                 gaps.push(bucket.clone());
             }
-            // After a gap, a watcher reads everything again.
+            // Omit change notifications after a gap, because the watcher then re-reads all keys.
             if let Some(backlog) = backlog
                 && (!has_gap || poll.topic == Topic::Messages)
             {
@@ -486,7 +493,7 @@ impl<W> BacklogTable<W> {
                 queues.push((&bucket[..], backlog.items.range(first..).peekable()));
             }
         }
-        let (items, rest) = merge(queues, RESPONSE_BYTES[poll.topic as usize]);
+        let (items, rest) = merge_in_sequence_order(queues, RESPONSE_BYTES[poll.topic as usize]);
         let position = NotifyCursor {
             run: self.run,
             next: rest.unwrap_or(self.next),
@@ -507,14 +514,14 @@ fn wait_duration(poll: &LongPoll) -> Duration {
         Topic::Changes => {
             Duration::from_millis(poll.wait_ms.into()).clamp(POLL_WAIT, POLL_WAIT_MAX)
         }
-        // A shutdown waits for the listeners of messages.
+        // Keep pub/sub polls short, because a node's shutdown waits for their listeners.
         Topic::Messages => POLL_WAIT,
     }
 }
 
 /// Merges the items of several buckets in sequence order until they reach `bytes_max`. Also returns
 /// the sequence number of the first remaining item.
-fn merge<'a>(
+fn merge_in_sequence_order<'a>(
     mut queues: Vec<(
         &str,
         Peekable<impl Iterator<Item = &'a (ItemPosition, Notification)>>,

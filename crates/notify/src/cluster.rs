@@ -14,8 +14,9 @@ use tokio::time::{Instant, timeout};
 
 /// The timeout for notification requests, including the wait of a long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the node list is cached. The minimum applies once a node reports a newer layout.
+/// How long the node list is normally cached.
 const NODES_AGE_MAX: Duration = Duration::from_secs(10);
+/// How long the node list is cached once a node has reported a newer layout.
 const NODES_AGE_MIN: Duration = Duration::from_millis(200);
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
@@ -134,13 +135,13 @@ impl ClusterClient {
         });
         if !is_recent {
             let before = known.as_ref().map(|(nodes, _)| Arc::clone(nodes));
-            let nodes = self.describe().await.map(Arc::new).or(before);
+            let nodes = self.fetch_topology().await.map(Arc::new).or(before);
             *known = nodes.map(|nodes| (nodes, Instant::now()));
         }
         known.as_ref().map(|(nodes, _)| Arc::clone(nodes))
     }
 
-    async fn describe(&self) -> Option<Topology> {
+    async fn fetch_topology(&self) -> Option<Topology> {
         let Response::Described(described) = self
             .send_request(Header::default(), Request::Describe)
             .await

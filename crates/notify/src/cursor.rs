@@ -45,14 +45,15 @@ pub struct Cursor {
     /// The total length of the keys in `shown`. A slow client retains them after the watcher has
     /// forgotten them.
     name_bytes: usize,
-    /// Keys that the watcher forgot before the client learned of their deletes.
+    /// Deleted keys that the watcher evicted before the client was told of their deletion.
     gone: Vec<Arc<str>>,
-    /// [`Watcher::forgotten`] when `gone` was last filled.
+    /// The value of [`Watcher::forgotten`] when `gone` was last filled.
     forgotten: u64,
 }
 
 impl Cursor {
-    /// Adds a client to a watcher. Its initial values come from a check that starts after `now`.
+    /// Adds a client to a watcher. The client's initial values come from a resync that starts after
+    /// `now`.
     pub fn new(watcher: &mut Watcher, now: Duration) -> Cursor {
         watcher.check_soon(now);
         Cursor::since(now)
@@ -79,7 +80,7 @@ impl Cursor {
     pub fn next(&mut self, watcher: &Watcher) -> Option<Event> {
         loop {
             let key = match &self.stage {
-                CursorPhase::Waiting(began) if watcher.current_at(None) < Some(*began) => {
+                CursorPhase::Waiting(began) if watcher.synced_until(None) < Some(*began) => {
                     return None;
                 }
                 CursorPhase::Waiting(_) => {

@@ -48,9 +48,10 @@ type View = (u64, u64);
 struct Source {
     /// Whether the node is in the latest list of nodes to poll.
     is_wanted: bool,
-    /// Whether the node is in the region of the listener, or holds a bucket that this region lacks.
+    /// Whether the node is in the listener's region, or stores a bucket that has no replicas in
+    /// that region.
     is_near: bool,
-    /// Whether the last poll has succeeded. `None` during the first one.
+    /// Whether the last poll succeeded. `None` until the first poll completes.
     is_up: Option<bool>,
     /// When the last successful poll was sent.
     last_seen: Option<Instant>,
@@ -61,7 +62,7 @@ struct Source {
 pub(crate) struct FeedCredentials(Mutex<Vec<Weak<str>>>);
 
 impl FeedCredentials {
-    /// Adds a credential until the result is dropped.
+    /// Registers a credential, which remains registered until the returned handle is dropped.
     pub(crate) fn add(&self, credential: &str) -> Arc<str> {
         let mut all = lock(&self.0);
         let mut names = all.iter().filter_map(Weak::upgrade);
@@ -75,7 +76,7 @@ impl FeedCredentials {
     }
 
     /// Builds the header for a poll. After each failed poll the next credential is charged, so that
-    /// one with an exhausted quota does not stall the others.
+    /// a credential with an exhausted quota does not stall the others.
     fn header(&self, failures: usize) -> Header {
         let names: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
         let payer = failures.checked_rem(names.len()).map(|index| Principal {
@@ -155,7 +156,7 @@ impl Feed {
     /// Waits until the feed has established a position on every reachable node in its region. A new
     /// feed also waits briefly for other regions, because it would otherwise miss messages
     /// published there while its first poll is in flight.
-    pub async fn positioned(&self) {
+    pub async fn wait_until_positioned(&self) {
         let mut sources = self.sources.clone();
         let all_polled = |all: &BTreeMap<NodeId, Source>, only_near: bool| {
             !all.is_empty()
@@ -224,9 +225,10 @@ impl Shared {
         }
     }
 
-    /// Returns the nodes to poll, each with whether it is near. Messages are polled from all
-    /// regions, but changes only from the local one if it has replicas of the bucket. Altering the
-    /// keyspace can change that, so the feed checks again for each new node list.
+    /// Returns the nodes to poll, each with its `is_near` flag. Pub/sub messages are polled from
+    /// all regions, but key changes only from the local region if it has replicas of the bucket.
+    /// Altering the keyspace can move those replicas, so the feed checks again for each new node
+    /// list.
     async fn nodes_to_poll(&self, nodes: &Topology) -> Vec<(NodeId, bool)> {
         let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {
             return nodes.all.clone();
@@ -257,7 +259,7 @@ impl Shared {
             let (view, pause) = self.poll_once(header, node, &mut poll).await;
             failures += usize::from(view.is_none());
             if last.is_some() && view != last {
-                self.report(FeedEvent::ClusterChanged).await;
+                self.emit_event(FeedEvent::ClusterChanged).await;
             }
             last = view;
             let is_up = view.is_some();
@@ -266,7 +268,8 @@ impl Shared {
                 let source = sources.entry(node).or_default();
                 source.is_up = Some(is_up);
                 source.last_seen = is_up.then_some(sent_at).or(source.last_seen);
-                // A node that has left the layout may still have messages.
+                // Keep polling a reachable node that has left the layout, because it may still have
+                // pub/sub messages.
                 should_stop = !source.is_wanted && (!is_up || poll.topic == Topic::Changes);
                 if should_stop {
                     sources.remove(&node);
@@ -281,13 +284,13 @@ impl Shared {
         }
         if poll.position.is_some_and(|position| !position.is_end) {
             for bucket in poll.buckets {
-                self.report(FeedEvent::Gap(bucket)).await;
+                self.emit_event(FeedEvent::Gap(bucket)).await;
             }
         }
     }
 
-    /// Sends a long poll, reports its response, and advances its position. Returns the node's view,
-    /// unless the node is down or closed, and the pause before the next poll.
+    /// Sends a long poll, emits feed events for its response, and advances its position. Returns
+    /// the node's [`View`], unless the node is down or closed, and the pause before the next poll.
     async fn poll_once(
         &self,
         header: Header,
@@ -309,12 +312,13 @@ impl Shared {
         let before = poll.position.replace(notifications.position);
         let has_changes = poll.topic == Topic::Changes && !notifications.items.is_empty();
         for bucket in notifications.gaps {
-            self.report(FeedEvent::Gap(bucket)).await;
+            self.emit_event(FeedEvent::Gap(bucket)).await;
         }
         for (bucket, items) in notifications.items {
-            self.report(FeedEvent::Items(node, bucket, items)).await;
+            self.emit_event(FeedEvent::Items(node, bucket, items)).await;
         }
-        // This poll has confirmed the end of the node's messages.
+        // This poll has acknowledged the node's end-of-stream position, so the node has no more
+        // messages.
         if notifications.position.is_end && before.is_some_and(|before| before.is_end) {
             return (None, Some(RETRY_PAUSE));
         }
@@ -322,8 +326,8 @@ impl Shared {
         (Some(view), has_changes.then_some(CHANGES_PAUSE))
     }
 
-    async fn report(&self, report: FeedEvent) {
-        // Without a receiver, the feed is about to be dropped.
+    async fn emit_event(&self, report: FeedEvent) {
+        // Ignore a send error: without a receiver, the feed is about to be dropped.
         let _ = self.reports.send(report).await;
     }
 }

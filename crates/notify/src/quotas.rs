@@ -15,7 +15,7 @@ pub(crate) enum Resource {
     Backlogs,
     /// Waiting long polls. A poll counts once per bucket.
     Polls,
-    /// Registrations of a listener with a backlog. They outlast their poll by some seconds.
+    /// Registrations of a listener with a backlog. Each outlasts its long poll by a few seconds.
     Listeners,
 }
 
@@ -29,10 +29,11 @@ impl Resource {
     }
 }
 
-/// Only one thread uses these counters. They are atomic so that the backlogs are `Send`.
+/// Resource usage counters. Only one thread uses them; they are atomic so that the backlogs are
+/// `Send`.
 #[derive(Debug, Default)]
 struct Usage {
-    /// By [`Topic`] and [`Resource`].
+    /// The reserved amounts, indexed by [`Topic`] and then by [`Resource`].
     counts: [[AtomicUsize; 3]; 2],
     bytes: AtomicUsize,
 }
@@ -45,7 +46,7 @@ pub(crate) struct CredentialQuotas {
     by_credential: BTreeMap<String, Arc<Usage>>,
 }
 
-/// Charges the resources of one request.
+/// Charges the resources of one request to a credential's quota and to the total limits.
 pub(crate) struct Account {
     own: Arc<Usage>,
     total: Arc<Usage>,
@@ -71,7 +72,7 @@ impl Usage {
 }
 
 impl CredentialQuotas {
-    /// The account of a credential. Without one, only the total limits apply.
+    /// Returns a credential's account. If `credential` is `None`, only the total limits apply.
     pub(crate) fn account(&mut self, credential: Option<&str>) -> Account {
         let own = match credential {
             Some(name) => Arc::clone(self.by_credential.entry(name.to_owned()).or_default()),

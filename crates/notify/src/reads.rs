@@ -14,14 +14,14 @@ pub(crate) fn parse_session_read(response: Response) -> Option<(Option<KeyConten
         return None;
     };
     let (response, session) = response.open().ok()?;
-    match response.of_key().ok()? {
+    match response.into_key_response().ok()? {
         KeyResponse::Found(content) => Some((Some(content), session)),
         KeyResponse::Absent => Some((None, session)),
         KeyResponse::Written { .. } | KeyResponse::Replies(_) => None,
     }
 }
 
-/// Whether two reads have found the same writes.
+/// Returns whether two reads returned the same version of a key.
 pub(crate) fn is_same_version(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
     use KeyContent::{Crdt, Values};
     match (one, other) {
@@ -35,7 +35,7 @@ pub(crate) fn is_same_version(one: Option<&KeyContent>, other: Option<&KeyConten
 
 /// Returns the delay after which to re-read a value because of its earliest expiry time. If that
 /// time has passed locally but not yet on the node, the delay doubles with each read.
-pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
+pub(crate) fn expiry_reread_delay(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
     let (expiry_ms, read_ms) = match content {
         KeyContent::Values { siblings, .. } => {
             (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)

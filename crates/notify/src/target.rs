@@ -34,7 +34,8 @@ pub enum WatchError {
     /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
     #[error("too many keys match the watch prefix (limit {WATCH_KEYS_MAX}); use a longer prefix")]
     TooManyKeys,
-    /// The watch exceeds its [`Budget`](crate::Budget). It may work when other watches have ended.
+    /// The watch exceeds its [`Budget`](crate::Budget). A retry may succeed once other watches have
+    /// ended.
     #[error("watch memory limit reached; watch fewer keys or increase http_response_bytes_max")]
     NoMemory,
 }

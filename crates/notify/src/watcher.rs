@@ -5,8 +5,9 @@
 //!
 //! - A *read* gets one key in a session. Only reads change the watcher's visible state, so that
 //!   state never moves backwards.
-//! - A *check* gets the key without a session, or lists the prefix. It only flags keys that differ
-//!   from the visible state as needing a read. Checks compensate for lost notifications.
+//! - A *resync check* gets the key without a session, or lists the prefix. It only flags keys that
+//!   differ from the visible state as needing a read. Resync checks compensate for lost
+//!   notifications.
 //!
 //! *Invariant:* a key's flag is cleared before its read starts, so every notification is followed
 //! by a read that starts after it.
@@ -23,14 +24,15 @@ use quorate_protocol::{
 };
 use tokio::sync::OnceCell;
 
-use crate::reads::{BACKOFF, expires_in, is_same_version, parse_session_read};
+use crate::reads::{BACKOFF, expiry_reread_delay, is_same_version, parse_session_read};
 use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 
-/// The intervals between checks of a key watch and of a prefix watch.
+/// The interval between resync checks of a key watch.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval between resync checks of a prefix watch.
 const PREFIX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A session is discarded once it has masked the replicas' state for this long. By then, the write
-/// that it observed has been lost with its node, or is unreachable.
+/// A key's session token is discarded once it has differed from the replicas' state for this long.
+/// By then, the write that the session observed has been lost with its node, or is unreachable.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deleted key's session is kept. By then, the delete has reached the replicas.
 const ABSENT_TIME: Duration = Duration::from_secs(10);
@@ -64,14 +66,14 @@ enum Staleness {
 /// Identifies the request to which a response belongs.
 #[derive(Debug)]
 pub struct RequestToken {
-    /// `None` for the request of a check.
+    /// The key read that the request performs, or `None` if the request is part of a resync check.
     read: Option<PendingRead>,
 }
 
 #[derive(Debug)]
 struct PendingRead {
     key: Arc<str>,
-    /// The flag that the read has cleared.
+    /// The key's staleness flag, which was cleared when this read started.
     flag: Option<Staleness>,
     /// The number of sessions sent with the read.
     sessions: usize,
@@ -83,9 +85,9 @@ pub(crate) struct KeyState {
     pub(crate) content: Option<Arc<Snapshot>>,
     /// The version of the key's latest change. 0 if it never had a value.
     pub(crate) version: u64,
-    /// The writes observed by the watcher and its clients.
+    /// The session tokens that record the writes observed by the watcher and its clients.
     sessions: Vec<Bytes>,
-    /// Set if the key has to be read.
+    /// The staleness flag, set if the key must be re-read.
     flag: Option<Staleness>,
     is_being_read: bool,
     /// The key's deadline in [`Watcher::timers`]. When it expires, the key is read, or forgotten if
@@ -98,7 +100,7 @@ pub(crate) struct KeyState {
     bytes: usize,
 }
 
-/// A check in progress.
+/// The progress of a resync check, which finds keys whose notifications were lost.
 #[derive(Debug)]
 struct ResyncScan {
     began: Duration,
@@ -136,9 +138,9 @@ pub struct Watcher {
     bytes: usize,
     check: Option<ResyncScan>,
     check_at: Duration,
-    /// When the last complete check began.
+    /// When the last completed resync check began.
     checked: Staleness,
-    /// The time of the latest notification gap that no check has covered yet.
+    /// The time of the latest notification gap that no resync check has covered yet.
     gap: Option<Duration>,
 }
 
@@ -173,18 +175,18 @@ impl Watcher {
         if self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
             self.flag_for_read(key, Staleness::Since(now), now);
         } else {
-            // Reads cannot keep up with the new keys, so fall back to a check.
+            // Reads cannot keep up with the new keys, so fall back to a resync check.
             self.on_gap(now);
         }
     }
 
-    /// Handles lost notifications by scheduling a check.
+    /// Handles lost notifications by scheduling a resync check.
     pub fn on_gap(&mut self, now: Duration) {
         self.gap = Some(now);
         self.check_soon(now);
     }
 
-    /// Schedules a check for now, or for when the current one completes.
+    /// Schedules a resync check for now, or for when the current check completes.
     pub fn check_soon(&mut self, now: Duration) {
         self.check_at = self.check_at.min(now);
     }
@@ -226,7 +228,7 @@ impl Watcher {
     /// has its initial values. `last_message_at` is the time up to which all nodes have sent their
     /// notifications, if known.
     #[must_use]
-    pub fn current_at(&self, last_message_at: Option<Duration>) -> Option<Duration> {
+    pub fn synced_until(&self, last_message_at: Option<Duration>) -> Option<Duration> {
         let oldest_flag = self.flags.keys().next().copied();
         let Staleness::Since(checked) = self.checked else {
             return None;
@@ -272,7 +274,7 @@ impl Watcher {
             self.set_timer(&name, None);
             let key = self.key_state_mut(&name);
             if key.content.is_none() && key.flag.is_none() && key.differs_since.is_none() {
-                self.forget(&name);
+                self.evict_key(&name);
                 continue;
             }
             if key
@@ -330,7 +332,8 @@ impl Watcher {
             Some(read) => self.on_read(now, clock_ms, &read, response),
             None => self.on_page(now, response),
         }
-        // Only a listing can end the watch, because some cached keys may already be deleted.
+        // Some cached keys may already be deleted, so confirm with a fresh listing before ending
+        // the watch for having too many keys.
         if self.present > WATCH_KEYS_MAX && self.check.is_none() {
             self.check_soon(now);
         }
@@ -362,7 +365,9 @@ impl Watcher {
         };
         key.failures = 0;
         key.sessions.splice(..read.sessions, [session]);
-        let expires_in = content.as_ref().and_then(|c| expires_in(c, clock_ms));
+        let expires_in = content
+            .as_ref()
+            .and_then(|c| expiry_reread_delay(c, clock_ms));
         if !is_same_version(self.get(name), content.as_ref()) {
             self.set_visible_state(&read.key, content);
         }
@@ -402,7 +407,7 @@ impl Watcher {
         self.changes.insert(version, Arc::clone(name));
     }
 
-    fn forget(&mut self, name: &str) {
+    fn evict_key(&mut self, name: &str) {
         if let Some(key) = self.keys.remove(name) {
             self.changes.remove(&key.version);
             self.forgotten = self.forgotten.max(key.version);
@@ -410,7 +415,7 @@ impl Watcher {
         }
     }
 
-    /// The request for the next page of a check, if one is due.
+    /// Returns the request for the next page of a resync check, if one is due.
     fn next_page(&mut self, now: Duration) -> Option<Request> {
         if self.check.is_none() && now >= self.check_at {
             self.check_at = now
@@ -446,7 +451,7 @@ impl Watcher {
         let Some(mut check) = self.check.take() else {
             return;
         };
-        let (page, next): (BTreeMap<_, _>, _) = match (&self.target, response.of_key()) {
+        let (page, next): (BTreeMap<_, _>, _) = match (&self.target, response.into_key_response()) {
             (Target::Key(key), Ok(KeyResponse::Found(found))) => {
                 ([(key.clone(), found)].into(), None)
             }

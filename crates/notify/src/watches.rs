@@ -24,8 +24,8 @@ use crate::throttle::Throttle;
 use crate::watcher::{SESSION_TIMEOUT, Watcher};
 use crate::{AbortOnDrop, lock};
 
-/// The maximum number of in-flight requests across a listener's watchers. After a gap, they all
-/// want to read at once.
+/// The maximum number of in-flight requests across a listener's watchers. After a notification gap,
+/// all watchers try to read at once.
 const REQUESTS_MAX: usize = 64;
 /// The memory overhead per watch, in bytes.
 const WATCH_BYTES: usize = 2048;
@@ -34,8 +34,8 @@ const NOTIFY_STEPS: usize = 4096;
 /// The [`Throttle`] cost of looking up one prefix of a changed key.
 const LOOKUP_STEPS: usize = 64;
 
-/// A client's resource limits. Each value reserves part of the client's memory until it is dropped.
-/// The default is unlimited.
+/// A client's resource limits. Each instance holds a reservation in the client's memory budget
+/// until it is dropped. The default methods impose no limits.
 pub trait Budget: Debug + Send + Sync {
     /// Resizes this reservation to the given number of bytes. Returns false if that exceeds the
     /// budget.
@@ -106,7 +106,7 @@ struct Shared {
     credentials: Mutex<BTreeMap<u64, Box<dyn Budget>>>,
     /// Lets only one request per watcher wait for a permit, so that watchers take turns.
     gate: tokio::sync::Mutex<()>,
-    /// Wakes the task after an input.
+    /// Wakes the watcher's task when the watcher has received an input.
     has_input: Notify,
     /// Wakes the clients. Holds the error once the watcher has ended.
     progress: watch::Sender<Option<WatchError>>,
@@ -154,7 +154,7 @@ impl Bucket {
     }
 
     /// Returns the watchers that cover `key`, or all watchers if it is `None`.
-    fn watchers_of(&self, key: Option<&str>) -> Vec<Arc<Shared>> {
+    fn matching_watchers(&self, key: Option<&str>) -> Vec<Arc<Shared>> {
         let handles: Vec<&WatcherHandle> = match key {
             None => self.keys.values().chain(self.prefixes.values()).collect(),
             Some(key) if self.prefixes.is_empty() => self.keys.get(key).into_iter().collect(),
@@ -179,7 +179,7 @@ impl Shared {
     }
 
     /// Locks the watcher, unless this client's watch has ended.
-    fn watcher_for(&self, client: u64) -> Result<MutexGuard<'_, Watcher>, WatchError> {
+    fn lock_watcher(&self, client: u64) -> Result<MutexGuard<'_, Watcher>, WatchError> {
         let watcher = lock(&self.watcher);
         match self.progress.borrow().clone() {
             Some(error) => Err(error),
@@ -188,9 +188,9 @@ impl Shared {
         }
     }
 
-    /// Charges the values to the oldest client whose budget allows it, and ends the watches of any
-    /// older clients.
-    fn charge(&self, bytes: usize) -> Result<(), WatchError> {
+    /// Charges the memory of the cached values to the oldest client whose budget allows it, and
+    /// ends the watches of any older clients.
+    fn charge_memory(&self, bytes: usize) -> Result<(), WatchError> {
         let mut credentials = lock(&self.credentials);
         loop {
             let mut first = credentials.first_entry().ok_or(WatchError::NoMemory)?;
@@ -203,9 +203,9 @@ impl Shared {
     }
 
     /// Charges a request to the newest client whose budget admits it, because each new client
-    /// triggers a check. Prefers clients whose throttle is not busy. Returns the client's id and
-    /// throttle.
-    fn admit(&self) -> Option<(u64, Option<Arc<Throttle>>)> {
+    /// triggers a resync check. Prefers clients whose throttle is not busy. Returns the client's id
+    /// and throttle.
+    fn charge_request(&self) -> Option<(u64, Option<Arc<Throttle>>)> {
         let credentials = lock(&self.credentials);
         let (client, budget) = [false, true].into_iter().find_map(|is_busy| {
             credentials.iter().rfind(|(_, budget)| {
@@ -219,13 +219,13 @@ impl Shared {
         let gate = self.gate.lock().await;
         let mut failures = 0;
         let (client, throttle) = loop {
-            match self.admit() {
+            match self.charge_request() {
                 Some(admitted) => break admitted,
                 None => sleep(BACKOFF.next(&mut failures)).await,
             }
         };
         let _own_permit = match &throttle {
-            Some(throttle) => Some(throttle.request().await),
+            Some(throttle) => Some(throttle.acquire_request_permit().await),
             None => None,
         };
         let _permit = reader.permits.acquire().await;
@@ -250,8 +250,9 @@ impl Shared {
                         (token, shared.send_request(&reader, header, request).await)
                     });
                 }
-                // An error aborts the new requests before they are sent.
-                self.charge(watcher.bytes())?;
+                // If the memory budget is exceeded, the new requests are aborted before they are
+                // sent.
+                self.charge_memory(watcher.bytes())?;
                 watcher.wake_at().map(|at| reader.origin + at)
             };
             let timer = sleep_until(wake_at.unwrap_or(reader.origin));
@@ -263,9 +264,9 @@ impl Shared {
             let clock = SystemTime::now().duration_since(UNIX_EPOCH);
             let clock_ms = clock.map_or(0, |clock| clock.as_millis() as u64);
             let mut watcher = lock(&self.watcher);
-            let before = (watcher.version, watcher.current_at(None));
+            let before = (watcher.version, watcher.synced_until(None));
             watcher.on_response(reader.now(), clock_ms, token, response)?;
-            if before != (watcher.version, watcher.current_at(None)) {
+            if before != (watcher.version, watcher.synced_until(None)) {
                 self.progress.send_replace(None);
             }
         }
@@ -368,7 +369,7 @@ impl WatchRegistry {
             .and_modify(|running| {
                 lock(&running.shared.credentials).extend([(client, new_budget())])
             })
-            .or_insert_with(|| self.start(bucket, &target, client, new_budget()));
+            .or_insert_with(|| self.spawn_watcher(bucket, &target, client, new_budget()));
         let shared = Arc::clone(&running.shared);
         Watch {
             watches: Arc::clone(self),
@@ -384,7 +385,7 @@ impl WatchRegistry {
     }
 
     /// Starts a watcher for its first client.
-    fn start(
+    fn spawn_watcher(
         &self,
         bucket: &str,
         target: &Target,
@@ -405,7 +406,7 @@ impl WatchRegistry {
         let _task = AbortOnDrop::spawn(async move {
             let Err(error) = task_shared.run(&reader).await;
             task_shared.progress.send_replace(Some(error));
-            // A client that does not read must not keep the values in memory.
+            // Reset the ended watcher, so that an idle client does not keep its values in memory.
             *lock(&task_shared.watcher) = Watcher::new(bucket, target);
         });
         WatcherHandle { shared, _task }
@@ -430,10 +431,14 @@ impl WatchRegistry {
                 FeedEvent::Gap(_) | FeedEvent::ClusterChanged => vec![None],
             };
             for key in keys {
-                throttle.admit(key.map_or(0, str::len) * LOOKUP_STEPS).await;
-                let watchers = lock(&self.buckets).get(&bucket).map(|b| b.watchers_of(key));
+                throttle
+                    .acquire_time_slice(key.map_or(0, str::len) * LOOKUP_STEPS)
+                    .await;
+                let watchers = lock(&self.buckets)
+                    .get(&bucket)
+                    .map(|b| b.matching_watchers(key));
                 for shared in watchers.unwrap_or_default() {
-                    throttle.admit(NOTIFY_STEPS).await;
+                    throttle.acquire_time_slice(NOTIFY_STEPS).await;
                     // Skip watchers that have ended, because no client is charged for them.
                     if shared.progress.borrow().is_some() {
                         continue;
@@ -486,20 +491,20 @@ impl Watch {
     /// If the watch has ended.
     pub fn try_next(&mut self) -> Result<Option<Event>, WatchError> {
         self.reserve()?;
-        let watcher = self.shared.watcher_for(self.client)?;
+        let watcher = self.shared.lock_watcher(self.client)?;
         Ok(self.cursor.next(&watcher))
     }
 
-    /// Reserves the memory for the watch itself. Every request for an event also does this.
+    /// Reserves the memory for the watch itself. `next` and `try_next` also do this.
     ///
     /// # Errors
-    /// If the budget does not allow it.
+    /// If the client's memory budget is exhausted.
     pub fn reserve(&mut self) -> Result<(), WatchError> {
         let has_room = self.memory.resize(WATCH_BYTES + self.cursor.bytes());
         has_room.then_some(()).ok_or(WatchError::NoMemory)
     }
 
-    /// Whether other clients get the same events.
+    /// Returns whether other clients share this watch's watcher, and so get the same events.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         lock(&self.shared.credentials).len() > 1
@@ -510,7 +515,7 @@ impl Watch {
     /// # Errors
     /// If the watch has ended.
     pub fn inspect<T>(&self, f: impl FnOnce(&Watcher) -> T) -> Result<T, WatchError> {
-        Ok(f(&*self.shared.watcher_for(self.client)?))
+        Ok(f(&*self.shared.lock_watcher(self.client)?))
     }
 
     /// Returns the maximum staleness of the values from [`Watch::inspect`], or `None` until the
@@ -522,7 +527,7 @@ impl Watch {
             .get(&self.bucket)
             .and_then(|bucket| bucket.feed.last_seen());
         let last_message_at = last_seen.map(|at| at.saturating_duration_since(reader.origin));
-        let current_at = lock(&self.shared.watcher).current_at(last_message_at)?;
+        let current_at = lock(&self.shared.watcher).synced_until(last_message_at)?;
         Some(reader.now().saturating_sub(current_at))
     }
 
@@ -531,7 +536,8 @@ impl Watch {
     /// seconds.
     pub async fn resume(&mut self, sessions: Vec<(String, Bytes)>) {
         let reader = &self.watches.reader;
-        // Validate each session here first, so that a bad one cannot stall the other clients.
+        // Validate each session first, so that an invalid session cannot stall the other clients of
+        // the shared watcher.
         let confirm_all = async {
             for (key, session) in sessions {
                 if self.target.contains(&key)
@@ -557,14 +563,14 @@ impl Drop for Watch {
             credentials.is_empty()
         };
         if !is_last {
-            // Wake the task, so that it charges the next client.
+            // Wake the watcher's task, so that it charges the cached values to the next client.
             return self.shared.has_input.notify_one();
         }
         let Some(bucket) = buckets.get_mut(&self.bucket) else {
             return self.shared.has_input.notify_one();
         };
         let (all, name) = bucket.watcher_map_for(&self.target);
-        // A watcher that has ended may have been replaced.
+        // If this watcher has ended, a new one may have replaced it, which must not be removed.
         if all
             .get(name)
             .is_some_and(|running| Arc::ptr_eq(&running.shared, &self.shared))

@@ -21,7 +21,8 @@ pub(crate) fn few<T: Arbitrary>() -> impl Strategy<Value = Vec<T>> {
     few_of(any::<T>())
 }
 
-/// A short list. Some lists have 15 or 16 elements, where MessagePack changes its encoding.
+/// Generates a short list. Some lists have 15 or 16 elements, the length at which MessagePack
+/// changes its encoding.
 pub(crate) fn few_of<S: Strategy>(element: S) -> impl Strategy<Value = Vec<S::Value>> {
     let element = std::sync::Arc::new(element);
     prop_oneof![30 => vec(element.clone(), 0..4), 1 => vec(element, 15..=16)]
@@ -103,7 +104,7 @@ pub(crate) fn growing_nodes() -> impl Strategy<Value = crate::NodeSet> {
     nodes().prop_map(crate::node_set)
 }
 
-fn spec_of(id: u64) -> NodeSpec {
+fn node_spec(id: u64) -> NodeSpec {
     NodeSpec {
         id: NodeId(id),
         name: format!("n{id}"),
@@ -117,12 +118,12 @@ fn spec_of(id: u64) -> NodeSpec {
 }
 
 pub(crate) fn spec() -> impl Strategy<Value = NodeSpec> {
-    (0..9u64).prop_map(spec_of)
+    (0..9u64).prop_map(node_spec)
 }
 
 /// Generates a valid first or second layout of a cluster.
 pub(crate) fn layout() -> impl Strategy<Value = Layout> {
-    let specs = || (1..4u64).prop_map(|nodes| (1..=nodes).map(spec_of).collect::<Vec<_>>());
+    let specs = || (1..4u64).prop_map(|nodes| (1..=nodes).map(node_spec).collect::<Vec<_>>());
     (specs(), maybe(specs())).prop_map(|(first, second)| {
         let spec = LayoutSpec {
             partitions: 2,

@@ -1,5 +1,5 @@
-//! Capped exponential backoff. It needs no clock and no randomness, so the sans-IO core uses it
-//! too. A caller that needs jitter adds it.
+//! Capped exponential backoff. It needs no clock and no randomness, so the sans-I/O node uses it
+//! too. A caller that needs jitter must add it.
 
 use std::time::Duration;
 

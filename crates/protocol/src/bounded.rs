@@ -14,8 +14,9 @@ use crate::request::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 /// number, and so does a layout of [`MAX_NODES`](quorate_ring::MAX_NODES) nodes.
 pub const REQUEST_VALUES_MAX: usize = 32 * 1024;
 
-/// The allowance for everything in a request other than its values. The context of a large set may
-/// need more, and can use the allowance for values too, because only the whole frame is limited.
+/// The size allowance for everything in a request other than its values, in bytes. The causal
+/// context of a large set may need more, and can use the allowance for values too, because only the
+/// whole frame is limited.
 const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The largest frame that a node accepts from a client, in bytes, if values have at most
@@ -113,7 +114,8 @@ mod tests {
         }
     }
 
-    /// The number of values: the lowest limit that `check` accepts.
+    /// Returns the number of MessagePack values in `bytes`, as the lowest limit that `check`
+    /// accepts.
     fn count(bytes: &[u8]) -> usize {
         (0..).find(|max| check(bytes, *max).is_ok()).unwrap()
     }

@@ -16,10 +16,11 @@ pub struct BucketGroup {
     pub keyspace: KeyspaceId,
     /// The default quorums.
     pub quorums: BucketQuorums,
-    /// The names of the first few buckets.
+    /// The names of the first few buckets in the group.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub names: Vec<String>,
-    /// The number of buckets. It can be 0 for the group that implicitly created buckets would join.
+    /// The number of buckets in the group. It can be 0 for the group that implicitly created
+    /// buckets would join.
     pub count: u64,
 }
 

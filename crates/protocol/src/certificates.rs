@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Private keys are never sent. These messages are not variants of [`Message`](crate::Message),
-//! because the core has no access to files and never handles them.
+//! because the sans-I/O node has no access to files and never handles them.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ use crate::message::{DecodeError, decode_body, encode_body, kind};
 /// chain, with less than 2 KiB per certificate.
 pub const CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
 
-/// A request to a node.
+/// A certificate renewal request to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CertificateRequest {
     /// Return the validity of the certificate in use.
@@ -36,7 +36,7 @@ pub enum CertificateRequest {
     Install(String),
 }
 
-/// The response of the node.
+/// A node's response to a [`CertificateRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CertificateResponse {
     /// The validity of the certificate in use.

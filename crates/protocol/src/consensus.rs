@@ -13,7 +13,7 @@ use crate::ids::{BucketId, VnodeId};
 use crate::key_change::KeyChange;
 use crate::layouts::Ballot;
 
-/// The deltas of one write.
+/// An entry of the Paxos log: the deltas of one write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LogEntry {
@@ -108,7 +108,8 @@ impl AcceptorRow {
 pub struct AcceptorReport {
     /// The acceptor's persistent state.
     pub row: AcceptorRow,
-    /// Whether the sender's vnode is complete, and its node is verified and has no corrupt record.
+    /// Whether the sender's data can be trusted: its vnode is complete, and its node has passed the
+    /// rollback check and has no corrupt record.
     pub is_intact: bool,
 }
 
@@ -130,7 +131,8 @@ pub enum Phase {
     Prepare {
         /// The ballot.
         ballot: Ballot,
-        /// The version that the proposer already has. See [`Proposal::clone_unless_known`].
+        /// The version of the proposal that the proposer already has, so that the acceptor need not
+        /// send it. See [`Proposal::clone_unless_known`].
         known: ProposalVersion,
         /// The largest log that the proposer's retransmission timeout allows for, in bytes.
         bytes_max: u32,
@@ -139,13 +141,13 @@ pub enum Phase {
     Accept {
         /// The proposal.
         proposal: Proposal,
-        /// How many entries at the start of its log are chosen.
+        /// The number of entries at the start of the proposal's log that are already chosen.
         chosen: u32,
-        /// Whether an acceptor with a nearly full disk must use its reserve, because there would be
-        /// no majority without it.
+        /// Whether an acceptor with a nearly full disk must use its reserved disk space, because
+        /// there would be no majority without its vote.
         uses_reserve: bool,
-        /// The bucket generations that the round's requests have used. An acceptor rejects if it
-        /// knows a later one.
+        /// The bucket generations that the round's requests have used. An acceptor rejects the
+        /// proposal if it knows a later generation.
         #[cfg_attr(test, proptest(strategy = "few()"))]
         buckets: Vec<BucketId>,
     },

@@ -24,7 +24,8 @@ pub const DISK_BACKLOG_BYTES_MAX: usize = 128 << 20;
 /// The disk write backlog limit on a node with little memory.
 pub const DISK_BACKLOG_BYTES_MIN: usize = 64 << 20;
 
-/// Two compactions of the largest size need about this much free space.
+/// The upper limit of [`reserve_floor`]: about the free space that two compactions of the largest
+/// size need.
 const FLOOR_BYTES_MAX: u64 = 3 << 30;
 
 /// Returns the part of the disk reserve that a layout change must leave free for compactions, in
@@ -160,7 +161,7 @@ pub struct NodeStatus {
     pub not_ready: Option<String>,
     /// The version of the latest layout that the node knows.
     pub layout_version: u64,
-    /// Seconds since the node learned of that layout, or since it started.
+    /// Seconds since the node learned of its latest layout, or since it started.
     pub layout_s: u64,
     /// The number of keys that have a value on this node, in all buckets except the cluster's own.
     /// Each replica of a key counts on its own node.
@@ -170,7 +171,7 @@ pub struct NodeStatus {
     pub keys_counted: bool,
     /// The size of the node's data on disk, in bytes.
     pub disk_bytes: u64,
-    /// Free bytes on the file system of its data directory. 0 if unknown.
+    /// Free bytes on the file system of the node's data directory. 0 if unknown.
     pub disk_free_bytes: u64,
     /// The free space, in bytes, below which the node rejects new values. It still serves reads and
     /// deletes.
@@ -213,15 +214,15 @@ pub struct NodeStatus {
     pub keys_without_ttl: Option<NonExpiringKeyStats>,
     /// The disk space that expired Redis values still take. `None` if there is none.
     pub expired_space: Option<ExpiredDataUsage>,
-    /// The names of the first few [superseded](crate::SupersededGenerations) generations that were
-    /// in use.
+    /// The names of the first few [superseded](crate::SupersededGenerations) bucket generations
+    /// that were created or written to.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub superseded: Vec<String>,
     /// The ids and symptoms of the nodes that this node considers unhealthy.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unhealthy: Vec<(u64, String)>,
-    /// The ids of the monitored peers, or `None` if the node monitors all. An idle peer can be down
-    /// without being in `unreachable`.
+    /// The ids of the peers to which the node sends keep-alives, or `None` if it monitors all
+    /// peers. An unmonitored peer can be down without being in `unreachable`.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub monitored: Option<Vec<u64>>,
     /// The node's bootstrap rate limits, after applying the operator's throttle.
@@ -281,7 +282,7 @@ pub struct ExpiredDataUsage {
     pub grace_period_bytes: u64,
     /// The size of the expired values whose deletion is blocked by unreachable replicas, in bytes.
     pub blocked_bytes: u64,
-    /// The names of those unreachable replicas.
+    /// The names of the unreachable replicas that block the deletion.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub waits_for: Vec<String>,
 }

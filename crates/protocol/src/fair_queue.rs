@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// The maximum lead of a key's start tag over the virtual time. Without this cap, a key that had
-/// the thread to itself would starve once a second key arrives.
+/// The maximum debt of a key: how far its start tag may run ahead of the virtual time. Without this
+/// cap, a key that had the thread to itself would starve once a second key arrives.
 const DEBT_MAX: Duration = Duration::from_millis(100);
 
 /// The minimum charge per item, so that keys with zero-cost items are served round-robin.
@@ -31,7 +31,7 @@ const IDLE_KEYS_MAX: usize = 1024;
 #[derive(Debug)]
 pub struct FairQueue<K, T> {
     queues: BTreeMap<K, Queue<T>>,
-    /// The keys with items, by their start tags.
+    /// The keys with queued items, ordered by start tag (the virtual time at which each is due).
     waiting: BTreeSet<(Duration, K)>,
     /// The lowest start tag that a key gets when its first item arrives.
     virtual_time: Duration,
@@ -80,7 +80,7 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
         self.waiting.first().map(|(_, key)| *key)
     }
 
-    /// The oldest item of each key.
+    /// Iterates over the keys with queued items, each with its oldest item.
     pub fn heads(&self) -> impl Iterator<Item = (K, &T)> {
         self.waiting
             .iter()

@@ -14,7 +14,7 @@ pub struct Flow {
 impl Flow {
     /// Returns the flow of a client, which is identified by its credential name or its address.
     #[must_use]
-    pub fn of(client: &(impl Hash + ?Sized), prefers_backpressure: bool) -> Flow {
+    pub fn for_client(client: &(impl Hash + ?Sized), prefers_backpressure: bool) -> Flow {
         let mut hasher = DefaultHasher::new();
         client.hash(&mut hasher);
         Flow {

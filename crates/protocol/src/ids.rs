@@ -54,9 +54,10 @@ impl fmt::Debug for BucketId {
     }
 }
 
-/// A vnode: a partition together with a keyspace. Each vnode has its own clock, dot counter and
-/// actors (rule R6). Buckets with different `n` have the same partitions, but different replicas.
-/// With one clock for all of them, a replica would see gaps for the writes that it does not store.
+/// Identifies a vnode: one partition of one keyspace. Each vnode has its own dot clock, dot counter
+/// and actors (rule R6). Buckets with different `n` have the same partitions, but different
+/// replicas. With one dot clock for all of them, a replica would see gaps for the writes that it
+/// does not store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct VnodeId {

@@ -22,8 +22,9 @@ pub struct KeyChange {
     pub record: Bytes,
 }
 
-/// A replica's request for the items that it needs to merge trimmed deltas. It names the keys,
-/// because the write may have ended at its coordinator.
+/// A replica's request for the counter items that were omitted from a delta, and that it needs for
+/// the merge. The request lists the keys, because the coordinator may already have finished the
+/// write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct MissingDependencies {

@@ -30,12 +30,12 @@ pub struct LiveLayouts {
     pub throttle: BootstrapThrottle,
 }
 
-/// The bootstrap rate limit during a layout change. The greater value was set later, and wins a
-/// merge.
+/// The bootstrap rate limit during a layout change. Of two throttles, the one that was set later
+/// compares greater, and wins a merge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BootstrapThrottle {
-    /// The number of times the throttle was set.
+    /// The number of times the throttle was set, which serves as its version.
     pub number: u64,
     /// The bytes per second that each node may use for bootstrap exchanges. 0 pauses bootstrap.
     /// `None` means that each node uses its own configuration.
@@ -182,7 +182,7 @@ pub struct LayoutId {
 impl LayoutId {
     /// Returns the id of a layout.
     #[must_use]
-    pub fn of(layout: &Layout) -> Self {
+    pub fn from_layout(layout: &Layout) -> Self {
         let digest = layout.digest();
         let first = digest.first_chunk().expect("a digest has 32 bytes");
         LayoutId {
@@ -254,7 +254,8 @@ impl Promise {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Ballot {
-    /// The round, from 1. The default ballot has 0, and is lower than that of any proposal.
+    /// The Paxos round number, starting at 1. The default ballot has round 0, so it is lower than
+    /// the ballot of any proposal.
     pub round: u64,
     /// A random number that identifies the attempt. The node's id would not be enough, because one
     /// node may make several attempts at the same time.
@@ -295,7 +296,7 @@ impl LayoutRequest {
 pub enum VoterState {
     /// The acceptor has lost no votes, or has recovered them.
     Recovered,
-    /// The acceptor may have forgotten a vote. Only a forced change counts its response.
+    /// The acceptor may have forgotten a vote. Its response counts only for a forced layout change.
     Unrecovered,
 }
 

@@ -42,7 +42,8 @@ pub struct ListRequest {
     /// The page ends once its values total this many bytes. 0 selects the maximum,
     /// [`LIST_VALUE_BYTES_MAX`].
     pub bytes_max: u32,
-    /// Only `r` and `pr` are used: how many replicas of each partition must respond.
+    /// The request options. A listing uses only `r` and `pr`: how many replicas of each partition
+    /// must respond.
     pub options: Options,
     /// Restricts the listing to one partition. `None` for all partitions.
     #[cfg_attr(test, proptest(strategy = "maybe(partition())"))]
@@ -58,8 +59,8 @@ pub struct Listing {
     /// The keys, in the order of the listing.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keys: Vec<String>,
-    /// The `after` of the next request. `None` if there are no more keys. A page that is not the
-    /// last may still have fewer keys than requested, or none.
+    /// The pagination cursor, to pass as `after` in the next request. `None` if there are no more
+    /// keys. A page that is not the last may still have fewer keys than requested, or none.
     pub next: Option<String>,
     /// For each key, a hash of the dots of its visible values. If two responses have the same hash
     /// for a key, its content is the same.
@@ -104,8 +105,9 @@ pub struct TypedValue {
     /// The coordinator's time at the read, if any part of the value expires. The client's clock may
     /// differ.
     pub read_ms: Option<u64>,
-    /// When the first part of the value expires, if that is before `expires_ms`. It is after
-    /// `read_ms`. Parts have different expiry times if nodes have created the value concurrently.
+    /// When the first part of the value expires, if that is before `expires_ms`. This time is
+    /// always after `read_ms`. Parts have different expiry times if nodes have created the value
+    /// concurrently.
     pub partial_expiry_ms: Option<u64>,
 }
 
@@ -193,8 +195,8 @@ pub struct ScanEntry {
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
-    /// The first eight bytes of the digest of its live dots, big-endian. Replicas with equal
-    /// digests show the same values, except with a probability of one in 2⁶⁴.
+    /// The first eight bytes of the digest of the key's live dots, big-endian. Replicas with equal
+    /// digests have the same values, except with a probability of one in 2⁶⁴.
     pub digest: u64,
     /// The encoded record, if it was requested. Otherwise empty.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]

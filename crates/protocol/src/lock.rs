@@ -77,7 +77,8 @@ impl LockOperation {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum LockOutcome {
-    /// The caller holds the lock. It must measure the lease from before it sent the request.
+    /// The caller holds the lock. It must measure the lease from the time before it sent the
+    /// request.
     Acquired {
         /// The fencing token, which strictly increases from one holder to the next.
         token: u64,
@@ -114,7 +115,8 @@ pub struct LockRecord {
 }
 
 impl LockRecord {
-    /// The JSON of a valid record is smaller than this, even if all its characters are escaped.
+    /// An upper bound on the JSON size of a valid lock record, even if all its characters are
+    /// escaped.
     pub const BYTES_MAX: usize = LOCK_WAITERS_MAX * 5 * LOCK_NAME_BYTES_MAX;
 
     /// Iterates over the holder and then the waiters.

@@ -14,11 +14,11 @@ use crate::ids::{BucketId, VnodeId};
 use crate::layouts::Promise;
 use crate::repair::RepairSummary;
 
-/// The maximum number of ranges in one message. The reply for each may contain 256 hashes or a few
-/// dozen keys.
+/// The maximum number of Merkle tree ranges in one request. The reply for each range may contain
+/// 256 hashes or a few dozen keys.
 pub const RANGES_MAX: usize = 64;
-/// The maximum number of keys in a range for which a reply lists every key. For a range with more
-/// keys, it contains hashes.
+/// The maximum number of keys in a Merkle tree range for which a reply lists every key. For a range
+/// with more keys, the reply contains hashes.
 pub const RANGE_KEYS_MAX: usize = 64;
 /// The maximum number of keys in one message.
 pub const MAINTENANCE_KEYS_MAX: usize = 256;
@@ -111,13 +111,13 @@ pub struct CommitReport {
     /// The id of the secret with which the sender authenticates contexts. Equal secrets have equal
     /// ids.
     pub secret: u32,
-    /// The free bytes and the required free bytes, if the sender's disk is nearly full.
+    /// The free and the required disk space in bytes, if the sender's disk is nearly full.
     pub full: Option<(u64, u64)>,
     /// The gray failures that the sender observes. `None` if it has nothing to report.
     pub health: Option<HealthReport>,
     /// The number of times the sender has lost its connection to the receiver since startup.
     pub disconnects: u64,
-    /// Whether the sender's clock disagrees with a majority of the clocks.
+    /// Whether the sender's wall clock disagrees with the clocks of a majority of the nodes.
     pub is_outvoted: bool,
 }
 
@@ -142,7 +142,7 @@ pub struct HandshakeResponse {
     /// The peer's bucket table. `None` if both tables are equal.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub buckets: Option<Vec<BucketEntry>>,
-    /// The first directory id that the sender has reported to this peer.
+    /// The first data directory id that the handshake's sender ever reported to this peer.
     pub first_directory: Option<u64>,
     /// Whether `quorate create-cluster` has just founded the cluster on this peer.
     pub admits_founders: bool,
@@ -156,8 +156,8 @@ pub struct HandshakeResponse {
 pub struct RootRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// Whether to return the dots that the vnode has seen. The sender has lost state and adopts
-    /// them.
+    /// Whether to return the vnode's dot clock. A sender that has lost state requests it, to adopt
+    /// its dots.
     pub seen: bool,
     /// If set, also requests the acceptor state of a linearizable vnode. The value is the proposal
     /// version that the sender already has.
@@ -174,7 +174,8 @@ pub struct TreeRangesRequest {
     /// share. At most [`RANGES_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub ranges: Vec<(u64, u8)>,
-    /// Whether the exchange is routine, so that an overloaded node may defer it.
+    /// Whether the request belongs to routine anti-entropy, so that an overloaded node may defer
+    /// it.
     pub is_routine: bool,
 }
 
@@ -189,7 +190,7 @@ pub struct TombstonesRequest {
     pub from: Option<Bytes>,
 }
 
-/// Asks for the next records of a stream.
+/// Requests the next page of a vnode's records, when streaming the whole vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct StreamRequest {
@@ -203,7 +204,7 @@ pub struct StreamRequest {
     pub keys_min: u64,
 }
 
-/// The next records of a stream.
+/// One page of a vnode's records, in reply to a [`StreamRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct StreamPage {
@@ -226,7 +227,8 @@ pub struct ReconcileRequest {
     /// The sender's records, at most [`MAINTENANCE_KEYS_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub records: Vec<KeyRecord>,
-    /// Whether the exchange is routine, so that an overloaded node may defer it.
+    /// Whether the request belongs to routine anti-entropy, so that an overloaded node may defer
+    /// it.
     pub is_routine: bool,
 }
 
@@ -322,7 +324,7 @@ pub enum MaintenanceReply {
     TombstonesConfirmed(#[cfg_attr(test, proptest(strategy = "few_of(bytes())"))] Vec<Bytes>),
     /// The tombstones are purged.
     TombstonesPurged,
-    /// The result of the exchanges.
+    /// The result of the anti-entropy exchanges that the repair ran.
     Repaired(RepairSummary),
     /// The root hashes, in the order of the request. `None` for a vnode whose tree cannot be read
     /// now, or that the replica does not hold.

@@ -50,7 +50,7 @@ pub struct Header {
     /// again.
     pub forwarded: bool,
     /// Whether all reachable primaries have rejected this forwarded linearizable request. A primary
-    /// that had merely deferred to the others then serves it.
+    /// that had rejected it only to defer to another primary then serves it.
     pub is_last_resort: bool,
     /// The trace that the request belongs to.
     pub trace: Option<Trace>,
@@ -88,14 +88,15 @@ impl Header {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum ReplicaRequest {
-    /// Merges records into the replica's own. It replies once they are as durable as requested.
+    /// Merges records into the replica's own. The replica replies once they are as durable as
+    /// requested.
     Merge(MergeRequest),
     /// Requests the replica's record of a key.
     Read(ReadRequest),
     /// Requests a range of keys from some of the receiver's partitions.
     Scan(ScanRequest),
-    /// Merges this entry into the receiver's bucket table. It returns the merged entry once that is
-    /// on disk.
+    /// Merges this entry into the receiver's bucket table. The receiver returns the merged entry
+    /// once it is on disk.
     Bucket(Box<BucketEntry>),
     /// Requests the receiver's bucket table, unless its digest matches.
     Buckets(BucketsRequest),
@@ -248,7 +249,7 @@ pub struct ReadRequest {
 pub enum ReplicaReply {
     /// The record is merged, and as durable as requested.
     Merged {
-        /// Whether it is synced to disk.
+        /// Whether the merged record is synced to disk.
         synced: bool,
     },
     /// The encoded record. Empty if there is none.
@@ -259,7 +260,7 @@ pub enum ReplicaReply {
     Rejected(Rejection),
     /// The keys of a scan.
     Scanned(ScanPage),
-    /// The merged entry, which is on disk.
+    /// The merged bucket table entry, which is now on disk.
     Bucket(Box<BucketEntry>),
     /// The whole bucket table. `None` if the sender of the request has the same table.
     Buckets(#[cfg_attr(test, proptest(strategy = "maybe(few())"))] Option<Vec<BucketEntry>>),
@@ -337,7 +338,8 @@ pub enum DecodeError {
 pub(crate) mod kind {
     pub(crate) const CERTIFICATE: u8 = 13;
     pub(crate) const CERTIFICATE_RESPONSE: u8 = 14;
-    /// Later versions use this kind for all responses to clients, too.
+    /// The message kind of a response to a client. Later versions must keep using it for all such
+    /// responses.
     pub(crate) const RESPONSE: u8 = 15;
 }
 
@@ -386,7 +388,7 @@ macro_rules! messages {
 }
 
 messages! {
-    // Clients may send only these. Keep `is_client_kind` in sync with their kinds.
+    // Clients may send only the following messages. Keep `is_client_kind` in sync with their kinds.
     1 (id, header, write) => Message::Request(id, header, Request::Write(write));
     2 (id, header, get) => Message::Request(id, header, Request::Get(get));
     3 (ids) => Message::Abandon(ids);
@@ -403,7 +405,7 @@ messages! {
     33 (id, header) => Message::Request(id, header, Request::Revocations);
     34 (id, header, revoked) => Message::Request(id, header, Request::Revoke(revoked));
 
-    // 13 and 14 are messages about certificates: see `kind`.
+    // Kinds 13 and 14 are certificate messages: see the `kind` module.
     15 (id, response) => Message::Response(id, response);
 
     16 (id, header, merge) => Message::Replica(id, header, ReplicaRequest::Merge(merge));
@@ -543,7 +545,8 @@ impl Message {
             ))
         };
         Some(match kind {
-            // The request may have been executed.
+            // The response is undecodable, but the request may have been executed, so its outcome
+            // is unknown.
             kind::RESPONSE => Message::Response(
                 id,
                 Response::QuorumTimeout(QuorumTimeout::no_response(false, true)),

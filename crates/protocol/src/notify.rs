@@ -28,7 +28,7 @@ pub struct NotifyRequest {
 pub enum NotifyAction {
     /// Return notifications as soon as there are any.
     LongPoll(LongPoll),
-    /// Add an item to the [`Topic::Messages`] of this bucket.
+    /// Append a notification to this bucket's [`Topic::Messages`] backlog.
     Append(String, Notification),
 }
 
@@ -39,7 +39,7 @@ pub enum NotifyAction {
 pub enum Topic {
     /// The keys that have changed on the node. The node records them only while it has a listener.
     Changes,
-    /// The items that frontends have appended.
+    /// The pub/sub messages and queries that frontends have appended.
     Messages,
 }
 
@@ -55,7 +55,7 @@ pub struct LongPoll {
     /// read.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub buckets: Vec<String>,
-    /// The position of the last response. `None` in the first poll.
+    /// The cursor from the previous response. `None` in the first poll.
     pub position: Option<NotifyCursor>,
     /// How long the caller has been listening, in milliseconds. If its cursor is missing or
     /// predates the node's last restart, it receives the messages from this period.
@@ -70,14 +70,14 @@ pub struct LongPoll {
 pub struct NotifyCursor {
     /// A random id that changes whenever the node restarts.
     pub run: u64,
-    /// The sequence number of the first item that the listener has not received.
+    /// The sequence number of the first notification that the listener has not received.
     pub next: u64,
     /// Whether the node accepts no more messages, and the listener has received all of them. The
     /// listener confirms this with its next poll.
     pub is_end: bool,
 }
 
-/// One entry of a backlog.
+/// One entry in a node's notification backlog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Notification {
@@ -126,7 +126,7 @@ pub enum SubscriptionFilter {
 }
 
 impl Notification {
-    /// The approximate memory that the item needs, in bytes.
+    /// Returns the approximate memory usage of the notification, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let size = |name: &Bytes| 64 + name.len();
@@ -147,18 +147,19 @@ impl Notification {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Notifications {
-    /// The items in order. Consecutive items of the same bucket are grouped under its name.
+    /// The notifications in order. Consecutive ones of the same bucket are grouped under the
+    /// bucket's name.
     #[cfg_attr(
         test,
         proptest(strategy = "few_of((proptest::prelude::any::<String>(), few()))")
     )]
     pub items: Vec<(String, Vec<Notification>)>,
-    /// The buckets for which the listener may have missed items.
+    /// The buckets for which the listener may have missed notifications.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub gaps: Vec<String>,
     /// The position for the next poll.
     pub position: NotifyCursor,
-    /// The version of the layout that the node describes to clients.
+    /// The version of the layout that the node currently reports to clients.
     pub layout_version: u64,
     /// The sum of the generations of the buckets. It grows when a bucket is dropped.
     pub generations: u64,

@@ -43,10 +43,12 @@ pub struct Options {
     /// response is rejected with [`TooLarge`](crate::Rejection::TooLarge), which reports the
     /// required size. `None` for no limit.
     pub response_bytes_max: Option<u32>,
-    /// The largest session token that the client accepts, in bytes. In place of a larger one, it
-    /// gets a token that makes its next read require all replicas. `None` for no limit.
+    /// The largest session token that the client accepts, in bytes. If the token would be larger,
+    /// the client instead gets one that makes its next read require all replicas. `None` for no
+    /// limit.
     pub session_bytes_max: Option<u32>,
-    /// For backups and restores of values that concurrent writes have grown beyond their limits.
+    /// Whether to relax size limits, for backups and restores of values that concurrent writes have
+    /// grown beyond them.
     ///
     /// A get or listing returns all siblings. A write may exceed the item, size and counter limits,
     /// as long as replicas can exchange the record. It requires the role `buckets`, and must be a

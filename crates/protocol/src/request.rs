@@ -66,7 +66,7 @@ pub enum Request {
     /// [`BootstrapThrottle`](crate::BootstrapThrottle).
     SetThrottle(Option<u64>),
     /// Poll one node's notifications, or append one. Handled by the I/O driver rather than the
-    /// sans-IO core.
+    /// sans-I/O node.
     Notify(NotifyRequest),
     /// Return the node's revocation list. Handled by the I/O driver.
     Revocations,
@@ -104,8 +104,8 @@ impl Get {
 }
 
 impl Request {
-    /// The bucket and key of the request, if it has a key. All keys of a write are on the same
-    /// replicas, so the first one stands for all.
+    /// Returns the bucket and key of the request, if it has a key. For a multi-key write, this is
+    /// the first key, because all its keys are on the same replicas.
     #[must_use]
     pub fn target(&self) -> Option<(&str, &str)> {
         match self {
@@ -206,7 +206,7 @@ impl Request {
 
     /// Whether the client wants an explanation of the request.
     #[must_use]
-    pub fn explains(&self) -> bool {
+    pub fn wants_explanation(&self) -> bool {
         self.options().is_some_and(|options| options.explain)
     }
 }

@@ -74,9 +74,9 @@ pub enum Response {
     Buckets(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<BucketDescription>),
     /// The status of the nodes.
     Status(ClusterStatus),
-    /// The result of the requested exchanges.
+    /// The result of the anti-entropy exchanges that the repair ran.
     Repaired(RepairSummary),
-    /// The layout was chosen. This is its version.
+    /// The proposed layout was chosen. Holds its version.
     Applied(u64),
     /// The layouts that the responding node knows.
     Layouts(Box<NodeLayoutStatus>),
@@ -94,15 +94,15 @@ pub enum Response {
     InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<SessionResponse>),
     /// The notifications of a node.
     Notifications(Notifications),
-    /// The item was appended to the node's backlog. Holds the number of listeners for the bucket's
-    /// messages.
+    /// The notification was appended to the node's backlog. Holds the number of listeners for the
+    /// bucket's messages.
     Appended(u32),
     /// The result of a linearizable write. See [`Response::split_token`].
     FencedKeys {
         /// One response per key, as in [`Response::Keys`].
         #[cfg_attr(test, proptest(strategy = "few()"))]
         keys: Vec<KeyResponse>,
-        /// The fencing token. It is greater than that of each earlier write to any of these keys.
+        /// The fencing token. It is greater than the token of any earlier write to these keys.
         token: u64,
     },
     /// The result of an operation on a lock.
@@ -209,7 +209,7 @@ impl Response {
     ///
     /// # Errors
     /// Any other response, unchanged.
-    pub fn of_key(self) -> Result<KeyResponse, Response> {
+    pub fn into_key_response(self) -> Result<KeyResponse, Response> {
         match self {
             Response::Keys(mut keys) | Response::FencedKeys { mut keys, .. } if keys.len() == 1 => {
                 Ok(keys.remove(0))
@@ -344,7 +344,7 @@ pub enum Rejection {
     },
     /// The total size of the key's siblings would be larger than allowed.
     SiblingsTooLarge {
-        /// The total size that they would have, in bytes.
+        /// The total size that the siblings would have, in bytes.
         size: u64,
         /// The limit in bytes.
         limit: u64,
@@ -451,7 +451,7 @@ impl Rejection {
     /// Whether this is [`Rejection::InvalidArgument`] or a structured variant with the same
     /// meaning.
     #[must_use]
-    pub fn is_impossible(&self) -> bool {
+    pub fn is_invalid_argument(&self) -> bool {
         match self {
             Rejection::InvalidArgument(_) | Rejection::BucketMismatch(_) => true,
             Rejection::ChangeBlocked(change) => !change.blocker.is_conflict(),
@@ -500,7 +500,7 @@ impl Rejection {
     /// Prefixes the message with the key that caused the rejection. Rejections without a message
     /// are returned unchanged.
     #[must_use]
-    pub fn of_key(mut self, bucket: &str, key: &str) -> Rejection {
+    pub fn with_key_prefix(mut self, bucket: &str, key: &str) -> Rejection {
         if let Rejection::Malformed(message)
         | Rejection::BadContext(message)
         | Rejection::InvalidArgument(message)
@@ -543,7 +543,7 @@ impl Rejection {
 impl QuorumFailureCause {
     /// Maps a replica's rejection to a cause.
     #[must_use]
-    pub fn of(rejection: &Rejection) -> Self {
+    pub fn from_rejection(rejection: &Rejection) -> Self {
         match rejection {
             Rejection::DiskFull { .. } => QuorumFailureCause::DisksFull,
             Rejection::BucketChanged(_) => QuorumFailureCause::BucketDropped,

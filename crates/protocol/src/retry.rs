@@ -27,10 +27,11 @@ impl Write {
                 let mut operations = change.operations.iter();
                 keeps_expiry && operations.all(|operation| tolerates_duplicate(operation, has_id))
             }
-            // A context does not help, because the sender does not know the bucket kind. In an
-            // `lww` bucket, the duplicate gets a later timestamp and wins.
+            // A causal context does not make a retry safe, because the sender does not know the
+            // bucket kind. In an `lww` bucket, the duplicate gets a later timestamp and wins.
             Action::Put(_) | Action::Delete | Action::Expire(_) => false,
-            // The caller must retry itself, because it measures its lease from the last attempt.
+            // The application must retry a lock operation itself, because it measures its lease
+            // from the last attempt.
             Action::Lock(_) => false,
         };
         if !self.keys.iter().all(is_safe) {

@@ -10,14 +10,15 @@ use serde::{Deserialize, Serialize};
 /// The client name of the CA key's holder. It cannot be revoked.
 pub const CA_CLIENT_NAME: &str = "authority";
 
-/// A node's claim that the recipient is revoked. It is never passed on to other nodes.
+/// A node's claim that the recipient's certificate is revoked. The notice is never passed on to
+/// other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RevocationNotice {
     /// The id of the node that rejected the recipient.
     pub sender: u64,
-    /// The certificate generation of that node.
+    /// The certificate generation of the node that rejected the recipient.
     pub sender_generation: u64,
-    /// The rejected certificate generation. The claim also covers earlier ones.
+    /// The recipient's rejected certificate generation. The claim also covers earlier generations.
     pub own_generation: u64,
 }
 
@@ -29,26 +30,27 @@ pub struct RevocationNotice {
 pub struct Revocations {
     nodes: BTreeMap<u64, u64>,
     clients: BTreeMap<String, u64>,
-    /// The hashes of the tokens.
+    /// The hashes of the revoked access tokens.
     tokens: GSet<String>,
 }
 
 impl Revocations {
-    /// Returns a generation above those of all nodes that enrolled before this layout version.
-    /// Every node computes the same number for a removal, however late it learns of it.
+    /// Returns a certificate generation above those of all nodes that enrolled before this layout
+    /// version. Every node computes the same number for a node's removal, however late it learns of
+    /// the removal.
     #[must_use]
-    pub fn generation_at(layout_version: u64) -> u64 {
-        // The gap leaves room for manual revocations.
+    pub fn first_generation_for_layout(layout_version: u64) -> u64 {
+        // The gap between layout versions leaves room for manual revocations.
         layout_version.saturating_mul(1_000_000)
     }
 
-    /// The lowest valid generation of a node.
+    /// Returns the lowest valid certificate generation of a node.
     #[must_use]
     pub fn node(&self, id: NodeId) -> u64 {
         self.nodes.get(&id.0).copied().unwrap_or(0)
     }
 
-    /// The lowest valid generation of a client.
+    /// Returns the lowest valid certificate generation of a client.
     #[must_use]
     pub fn client(&self, name: &str) -> u64 {
         if name == CA_CLIENT_NAME {
@@ -63,26 +65,28 @@ impl Revocations {
         &self.tokens
     }
 
-    /// Iterates over the nodes that have revocations, each with its lowest valid generation.
+    /// Iterates over the nodes that have revocations, each with its lowest valid certificate
+    /// generation.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.nodes.iter().map(|(id, valid)| (NodeId(*id), *valid))
     }
 
-    /// Iterates over the clients that have revocations, each with its lowest valid generation.
+    /// Iterates over the clients that have revocations, each with its lowest valid certificate
+    /// generation.
     pub fn clients(&self) -> impl Iterator<Item = (&str, u64)> {
         self.clients
             .iter()
             .map(|(name, valid)| (name.as_str(), *valid))
     }
 
-    /// Revokes a node's generations below this number.
+    /// Revokes a node's certificate generations below this number.
     pub fn revoke_node(&mut self, id: NodeId, below: u64) {
         if below > self.node(id) {
             self.nodes.insert(id.0, below);
         }
     }
 
-    /// Revokes a client's generations below this number.
+    /// Revokes a client's certificate generations below this number.
     pub fn revoke_client(&mut self, name: &str, below: u64) {
         if below > self.client(name) && name != CA_CLIENT_NAME {
             self.clients.insert(name.to_owned(), below);
@@ -129,7 +133,7 @@ impl Revocations {
 
     /// Returns only the node revocations, which any client may see.
     #[must_use]
-    pub fn of_nodes(&self) -> Revocations {
+    pub fn node_revocations(&self) -> Revocations {
         Revocations {
             nodes: self.nodes.clone(),
             ..Revocations::default()

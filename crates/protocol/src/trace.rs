@@ -26,9 +26,9 @@ pub struct Trace {
     /// The id of the whole trace.
     pub trace_id: u128,
     /// The id of the sender's span. 0 if the sender has none, because the trace begins with this
-    /// request. The text form does not allow that.
+    /// request. The text form does not allow a span id of 0.
     pub span_id: u64,
-    /// Bit 0: sampled.
+    /// The W3C trace flags. Bit 0 is set if the trace is sampled.
     pub flags: u8,
 }
 

@@ -51,10 +51,10 @@ impl Value {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LiveValue {
-    /// The dot of the write that stored it, as text.
+    /// The dot of the write that stored the value, as text.
     pub dot: String,
     /// The value.
     pub value: Value,
-    /// Its expiry time in milliseconds since the Unix epoch. `None` if it never expires.
+    /// The value's expiry time in milliseconds since the Unix epoch. `None` if it never expires.
     pub expires_ms: Option<u64>,
 }

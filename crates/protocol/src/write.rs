@@ -94,7 +94,7 @@ pub struct Change {
     /// contradict each other.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub operations: Vec<Bytes>,
-    /// The id by which a counter recognises a retry.
+    /// The idempotency key, by which a counter recognises a retried increment.
     pub op_id: Option<String>,
     /// Whether this is a retry, so that the operations may already have been applied.
     pub retry: bool,

@@ -19,7 +19,7 @@ pub fn number(text: &[u8]) -> Option<i64> {
 
 /// Converts an argument to text, truncating it because arguments can be many megabytes long.
 #[must_use]
-pub fn shown(argument: &[u8]) -> String {
+pub fn argument_excerpt(argument: &[u8]) -> String {
     String::from_utf8_lossy(&argument[..argument.len().min(SHOWN_BYTES_MAX)]).into_owned()
 }
 
@@ -46,7 +46,7 @@ impl<'a> Arguments<'a> {
         Arguments { seed, ..self }
     }
 
-    /// Returns the seed for a randomized command.
+    /// Returns the random seed for a command such as `SPOP`.
     pub(crate) fn seed(&self) -> u64 {
         self.seed
     }
@@ -81,12 +81,12 @@ impl<'a> Arguments<'a> {
 
     /// Takes the next argument as an option or a subcommand, in lowercase.
     pub fn option(&mut self) -> Option<String> {
-        Some(shown(self.bytes().ok()?).to_ascii_lowercase())
+        Some(argument_excerpt(self.bytes().ok()?).to_ascii_lowercase())
     }
 
     /// Takes the optional trailing flag `name`, and returns whether it was given. Any other
     /// argument is a syntax error.
-    pub(crate) fn last_option(&mut self, name: &str) -> Result<bool, Error> {
+    pub(crate) fn take_trailing_flag(&mut self, name: &str) -> Result<bool, Error> {
         match self.option() {
             None => Ok(false),
             Some(option) if option == name && self.rest.is_empty() => Ok(true),
@@ -116,7 +116,8 @@ impl<'a> Arguments<'a> {
         self.optional(|rest| rest.non_negative("value is out of range, must be positive"))
     }
 
-    /// Takes the next argument as a count whose sign selects a mode, so it must be safe to negate.
+    /// Takes the next argument as a count whose sign selects a mode. Rejects a number that cannot
+    /// be negated without overflow.
     pub(crate) fn signed_count(&mut self) -> Result<i64, Error> {
         let count = Some(self.integer()?).filter(|count| *count != i64::MIN);
         count.ok_or(Error::invalid(
@@ -130,7 +131,7 @@ impl<'a> Arguments<'a> {
     /// # Errors
     /// If the argument is missing, or is not a number.
     pub fn cursor(&mut self) -> Result<u64, Error> {
-        let cursor = shown(self.bytes()?).parse();
+        let cursor = argument_excerpt(self.bytes()?).parse();
         cursor.map_err(|_| Error::invalid("invalid cursor"))
     }
 

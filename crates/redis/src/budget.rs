@@ -2,7 +2,8 @@
 
 use crate::Error;
 
-/// A request's remaining budget of reply bytes and steps.
+/// A request's remaining budget of reply bytes and CPU work. The work is measured in abstract
+/// *steps*.
 ///
 /// A step takes 2 to 3 ns. It compares one byte with a pattern, or copies a few bytes. Work in
 /// proportion to the size of the request itself is not counted, because that size has its own
@@ -11,20 +12,20 @@ use crate::Error;
 pub struct Budget {
     bytes: usize,
     steps: usize,
-    /// Whether any charge has been rejected.
+    /// Whether any attempt to spend bytes or steps has exceeded the budget.
     is_exceeded: bool,
 }
 
 impl Budget {
-    /// The step limit per request, equivalent to about 20 ms.
+    /// The CPU work limit per request, in steps of 2 to 3 ns: about 20 ms in total.
     pub const STEPS: usize = 1 << 23;
-    /// How many bytes are copied in one step.
+    /// The number of copied bytes that cost one step of the CPU budget.
     pub const BYTES_PER_STEP: usize = 16;
-    /// The cost in steps of processing one command, field or element.
+    /// The CPU budget charged for processing one command, field or element, in steps.
     pub const STEPS_PER_ITEM: usize = 64;
-    /// The cost in steps of scanning one subscription.
+    /// The CPU budget charged for scanning one subscription, in steps.
     pub const STEPS_PER_NAME: usize = 16;
-    /// The cost in steps of scanning one field or element, or of adding it to a reply.
+    /// The CPU budget charged for scanning one field or element, or adding it to a reply, in steps.
     pub(crate) const STEPS_PER_VISIT: usize = 4;
 
     /// Creates the budget for a request whose replies may total `bytes`.
@@ -37,7 +38,7 @@ impl Budget {
         }
     }
 
-    /// Creates a budget of `steps`, at most [`Budget::STEPS`], for work without a reply.
+    /// Creates a CPU budget of `steps`, at most [`Budget::STEPS`], for work without a reply.
     #[must_use]
     pub fn with_steps(steps: usize) -> Budget {
         Budget {
@@ -63,7 +64,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Deducts steps from the budget.
+    /// Deducts CPU work from the budget, in steps.
     ///
     /// # Errors
     /// [`Error::OverBudget`] if too few steps remain.
@@ -79,14 +80,15 @@ impl Budget {
         self.bytes
     }
 
-    /// Returns the remaining steps.
+    /// Returns the remaining CPU budget, in steps.
     #[must_use]
     pub fn steps(&self) -> usize {
         self.steps
     }
 
-    /// Returns the steps spent, or more than [`Budget::STEPS`] if any charge was rejected. That
-    /// makes a replica reject a multi-key write that it could only partly execute.
+    /// Returns the CPU work spent so far, in steps. If the budget was ever exceeded, the result is
+    /// more than [`Budget::STEPS`], so that a replica rejects a multi-key write that it could only
+    /// partly execute.
     #[must_use]
     pub fn steps_spent(&self) -> usize {
         if self.is_exceeded {

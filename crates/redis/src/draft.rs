@@ -25,7 +25,8 @@ pub struct ValueBuffer {
     /// The value's item count and size in bytes when it was loaded or replaced.
     initial_size: (usize, usize),
     has_added: bool,
-    /// The stored size of the per-actor totals from which the numbers in the value were summed.
+    /// The stored size of the per-actor counter totals from which the value's numbers were summed,
+    /// in bytes.
     totals_bytes: usize,
     totals_bytes_max: usize,
 }
@@ -133,8 +134,8 @@ impl ValueBuffer {
         ValueBuffer { limits, ..self }
     }
 
-    /// Sets the stored size of the value's per-actor totals, and the size above which increments
-    /// are rejected. The totals can exceed it by those of one request.
+    /// Sets the stored size of the value's per-actor counter totals, and the limit above which
+    /// increments are rejected. One request may still add totals beyond the limit.
     #[must_use]
     pub fn with_totals(self, totals_bytes: usize, totals_bytes_max: usize) -> ValueBuffer {
         ValueBuffer {
@@ -365,7 +366,8 @@ impl ValueBuffer {
         budget.spend_steps(visits + self.bytes / Budget::BYTES_PER_STEP)
     }
 
-    /// Checks that an increment may store a total. A replaced value is stored without totals.
+    /// Checks that the value has room for the counter total that an increment stores. A replaced
+    /// value is stored without totals.
     pub(crate) fn check_totals(&self) -> Result<(), Error> {
         if self.totals_bytes <= self.totals_bytes_max || self.changes.is_renewed {
             return Ok(());

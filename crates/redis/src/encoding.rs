@@ -25,7 +25,7 @@ const DEPTH_MAX: usize = 4;
 /// The last byte of a command that belongs to a transaction.
 const IN_TRANSACTION: u8 = b'T';
 
-// The types of values.
+// The type tags of encoded values.
 const STRING: u8 = 1;
 const HASH: u8 = 2;
 const SET: u8 = 3;
@@ -299,7 +299,7 @@ fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, DecodeError> {
 mod tests {
     use super::*;
 
-    fn encoded(value: &RedisValue) -> Bytes {
+    fn encode_value(value: &RedisValue) -> Bytes {
         let mut out = BytesMut::new();
         value.encode(&mut out);
         out.freeze()
@@ -316,9 +316,9 @@ mod tests {
             RedisValue::SortedSet([(bytes(b"m"), Score::parse(b"-inf").unwrap())].into()),
             RedisValue::List([bytes(b"b"), bytes(b""), bytes(b"b")].into()),
         ] {
-            assert_eq!(RedisValue::decode(encoded(&value)), Ok(value));
+            assert_eq!(RedisValue::decode(encode_value(&value)), Ok(value));
         }
-        assert!(RedisValue::decode(encoded(&RedisValue::Set(BTreeSet::new()))).is_err());
+        assert!(RedisValue::decode(encode_value(&RedisValue::Set(BTreeSet::new()))).is_err());
     }
 
     #[test]

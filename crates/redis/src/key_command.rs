@@ -49,7 +49,7 @@ impl KeyCommand {
         let internal = [&RESTORE, &RESTORE_MORE, &VERSION, &IF_VERSION]
             .into_iter()
             .find(|command| command.name.as_bytes() == name);
-        let command = internal.or_else(|| Command::named(name))?;
+        let command = internal.or_else(|| Command::find_by_name(name))?;
         let fits = match command.run {
             ExecutionMode::OneKey(_) => command.allows(arguments.len() + 2),
             ExecutionMode::EachKey(_, join) => {
@@ -91,7 +91,7 @@ impl KeyCommand {
     }
 
     /// Like [`KeyCommand::restore`], but also sets the expiry time. `None` means no TTL.
-    pub(crate) fn restore_until(value: &RedisValue, end_ms: Option<u64>) -> KeyCommand {
+    pub(crate) fn restore_with_expiry(value: &RedisValue, end_ms: Option<u64>) -> KeyCommand {
         let end_ms = end_ms.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX));
         let mut command = KeyCommand::restore(value);
         command.arguments.push(end_ms.to_string().into());
@@ -118,7 +118,8 @@ impl KeyCommand {
         KeyCommand::from_row(&IF_VERSION, vec![version, age_ms, generation])
     }
 
-    /// The generation in [`KeyCommand::if_version`], if this is such a command.
+    /// Returns the bucket generation that was passed to [`KeyCommand::if_version`]. `None` for
+    /// other commands.
     #[must_use]
     pub fn expected_generation(&self) -> Option<u32> {
         (self.command.name == IF_VERSION.name).then(|| {
@@ -127,7 +128,8 @@ impl KeyCommand {
         })
     }
 
-    /// The version and its age in [`KeyCommand::if_version`], if this is such a command.
+    /// Returns the version and age that were passed to [`KeyCommand::if_version`]. `None` for other
+    /// commands.
     #[must_use]
     pub fn expected_version(&self) -> Option<(&Bytes, u64)> {
         (self.command.name == IF_VERSION.name).then(|| {
@@ -147,7 +149,7 @@ impl KeyCommand {
         }
     }
 
-    /// See [`KeyCommand::in_transaction`].
+    /// Whether the command belongs to a transaction. See [`KeyCommand::in_transaction`].
     #[must_use]
     pub fn is_in_transaction(&self) -> bool {
         self.is_in_transaction
@@ -229,7 +231,7 @@ impl KeyCommand {
 
     /// Whether the command may increment a number.
     #[must_use]
-    pub fn counts(&self) -> bool {
+    pub fn increments_counter(&self) -> bool {
         matches!(self.command.effect, Effect::Counts)
     }
 
@@ -242,7 +244,7 @@ impl KeyCommand {
         commands: impl IntoIterator<Item = &'a KeyCommand>,
         mut is_present: bool,
     ) -> bool {
-        // The value is known after a command that replaces it.
+        // Stop at a command that replaces the value, because the value is known from then on.
         for command in commands
             .into_iter()
             .take_while(|command| !command.is_blind())
@@ -255,7 +257,7 @@ impl KeyCommand {
                 "expire" | "pexpire" | "expireat" | "pexpireat" => {
                     is_present && is_plain_expiry(&command.arguments)
                 }
-                _ => command.counts(),
+                _ => command.increments_counter(),
             };
             if !is_unconditional {
                 return true;

@@ -10,7 +10,7 @@
 //! use quorate_redis::{Budget, Command, ValueBuffer, Reply};
 //!
 //! let argv = ["INCRBY", "visits", "5"].map(Bytes::from);
-//! let command = Command::of(&argv)?;
+//! let command = Command::from_argv(&argv)?;
 //! let (key, on_key) = command.split_by_key(&argv[1..]).next().unwrap();
 //! assert_eq!(key, "visits");
 //!
@@ -41,7 +41,7 @@ mod table;
 mod value;
 mod wire;
 
-pub use arguments::{Arguments, number, shown};
+pub use arguments::{Arguments, argument_excerpt, number};
 pub use budget::Budget;
 pub use commands::server::{DATABASES, REDIS_VERSION};
 pub use draft::{ChangeSet, FieldChange, ValueBuffer, ValueLimits};

@@ -12,7 +12,7 @@ pub struct Pattern(Vec<Token>);
 
 #[derive(Clone, Debug)]
 enum Token {
-    /// `*`.
+    /// The wildcard `*`, which matches any sequence of bytes.
     Any,
     /// Matches one byte in the set.
     OneOf(ByteSet),
@@ -120,7 +120,7 @@ fn parse_class(mut rest: &[u8]) -> (ByteSet, &[u8]) {
 mod tests {
     use super::*;
 
-    /// Whether the text matches, and how many steps that took.
+    /// Returns whether the text matches, and the CPU budget that the match used, in steps.
     fn matches(pattern: &str, text: &str) -> (Result<bool, Error>, usize) {
         let pattern = Pattern::new(pattern.as_bytes(), &mut Budget::new(0)).unwrap();
         let mut budget = Budget::new(0);

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use crate::table::with_lowercase_name;
-use crate::{Error, shown};
+use crate::{Error, argument_excerpt};
 
 /// Commands of Redis that Quorate rejects, and why.
 const REJECTED: &[(&str, &str)] = &[
@@ -115,12 +115,12 @@ pub(crate) fn error(name: &[u8], arguments: &[Bytes]) -> Error {
             let first: String = arguments
                 .iter()
                 .take(8)
-                .map(|argument| format!("'{}' ", shown(argument)))
+                .map(|argument| format!("'{}' ", argument_excerpt(argument)))
                 .collect();
             format!(", with args beginning with: {first}")
         }
     };
-    Error::Unsupported(format!("unknown command '{}'{detail}", shown(name)).into())
+    Error::Unsupported(format!("unknown command '{}'{detail}", argument_excerpt(name)).into())
 }
 
 #[cfg(test)]
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn no_command_is_both_rejected_and_in_the_table() {
         for (name, _) in BY_NAME.values() {
-            assert!(Command::named(name.as_bytes()).is_none(), "{name}");
+            assert!(Command::find_by_name(name.as_bytes()).is_none(), "{name}");
             assert_eq!(Command::label(name.to_uppercase().as_bytes()), *name);
         }
         assert_eq!(Command::label(b"invented"), "unknown");

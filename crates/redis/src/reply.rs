@@ -78,7 +78,8 @@ impl Reply {
 
     /// Charges the reply's cost to the budget, and returns the reply.
     pub(crate) fn charged_to(self, budget: &mut Budget) -> Result<Reply, Error> {
-        // Bytes alone do not bound the work, because those of a dropped reply are refunded.
+        // Charge CPU work too. The byte budget alone does not bound the work, because the bytes of
+        // a dropped reply are refunded.
         budget.spend_steps(Budget::STEPS_PER_VISIT)?;
         budget.spend_bytes(self.size())?;
         Ok(self)

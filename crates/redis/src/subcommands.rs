@@ -19,7 +19,7 @@ const IN_PART: &[(&str, &str)] = &[
 /// or `None` if it is supported. Both names must be lowercase.
 #[must_use]
 pub fn rejection_reason(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
-    if Command::named(name.as_bytes()).is_none() {
+    if Command::find_by_name(name.as_bytes()).is_none() {
         let known = rejected::find(name.as_bytes());
         return Some(known.map_or("unsupported command", |(_, reason)| reason));
     }

@@ -188,7 +188,7 @@ impl Command {
 
     /// Looks up a command by name, ignoring case.
     #[must_use]
-    pub fn named(name: &[u8]) -> Option<&'static Command> {
+    pub fn find_by_name(name: &[u8]) -> Option<&'static Command> {
         with_lowercase_name(name, |name| BY_NAME.get(name).copied())
     }
 
@@ -196,7 +196,7 @@ impl Command {
     /// `unknown`. This prevents clients from creating arbitrary labels.
     #[must_use]
     pub fn label(name: &[u8]) -> &'static str {
-        Command::named(name)
+        Command::find_by_name(name)
             .map(|command| command.name)
             .or_else(|| rejected::find(name).map(|(name, _)| name))
             .unwrap_or("unknown")
@@ -206,9 +206,10 @@ impl Command {
     ///
     /// # Errors
     /// If the command is unsupported, or has the wrong number of arguments.
-    pub fn of(argv: &[Bytes]) -> Result<&'static Command, Error> {
+    pub fn from_argv(argv: &[Bytes]) -> Result<&'static Command, Error> {
         let (name, arguments) = argv.split_first().ok_or(Error::SYNTAX)?;
-        let command = Command::named(name).ok_or_else(|| rejected::error(name, arguments))?;
+        let command =
+            Command::find_by_name(name).ok_or_else(|| rejected::error(name, arguments))?;
         let has_pairs = command.key_positions()[2] == 2;
         if command.allows(argv.len()) && !(has_pairs && arguments.len() % 2 == 1) {
             Ok(command)
@@ -261,7 +262,7 @@ impl Command {
     ///
     /// # Panics
     /// If this is not a multi-key command, or if there is not one buffer per key.
-    pub fn run_together(
+    pub fn run_multi_key(
         &self,
         buffers: &[&ValueBuffer],
         arguments: &[Bytes],

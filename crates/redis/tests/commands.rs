@@ -41,7 +41,7 @@ fn each_command_has_one_row() {
     let mut names = std::collections::BTreeSet::new();
     for row in Command::all() {
         assert!(names.insert(row.name), "{}", row.name);
-        let found = Command::named(row.name.to_uppercase().as_bytes());
+        let found = Command::find_by_name(row.name.to_uppercase().as_bytes());
         assert_eq!(found.unwrap().name, row.name);
     }
 }
@@ -71,7 +71,7 @@ fn what_is_rejected_has_a_reason() {
             "ERR wrong number of arguments for 'mset' command",
         ),
     ] {
-        let error = Command::of(&split(line)).unwrap_err().to_string();
+        let error = Command::from_argv(&split(line)).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -275,7 +275,7 @@ fn commands_that_visit_every_item_spend_steps_for_each() {
 #[test]
 fn a_command_on_several_keys_says_if_some_were_written() {
     let lost = || Reply::Error(Error::NoReplicas("nothing was done".into()));
-    let join = |name: &[u8], replies| Command::named(name).unwrap().join(replies);
+    let join = |name: &[u8], replies| Command::find_by_name(name).unwrap().join(replies);
     assert_eq!(join(b"del", vec![lost(), lost()]), lost());
     assert_eq!(join(b"exists", vec![Reply::Int(1), lost()]), lost());
     for name in [&b"del"[..], b"mset"] {
@@ -316,7 +316,7 @@ proptest! {
     fn every_command_keeps_the_promises_of_its_row(lines in vec(any_command(), 1..40)) {
         let mut draft = empty();
         for argv in &lines {
-            let Ok(row) = Command::of(argv) else { continue };
+            let Ok(row) = Command::from_argv(argv) else { continue };
             let (_, command) = row.split_by_key(&argv[1..]).next().unwrap();
             let before = draft.clone();
             let mut left = budget();

@@ -44,7 +44,7 @@ pub enum KeyspacePurgeState {
 
 impl KeyspacePurgeState {
     /// Returns the state of a node in the latest layout, or `None` if it has purged the keyspace.
-    fn of(
+    fn for_node(
         node: NodeId,
         keyspace: KeyspaceId,
         layout: &Layout,
@@ -84,7 +84,10 @@ impl KeyspacePurgeState {
 impl KeyspacePurge {
     /// Returns an entry for each region that still has nodes after leaving a keyspace. Empty during
     /// a layout change.
-    pub(crate) fn all(known: &NodeLayoutStatus, status: &ClusterStatus) -> Vec<KeyspacePurge> {
+    pub(crate) fn for_removed_regions(
+        known: &NodeLayoutStatus,
+        status: &ClusterStatus,
+    ) -> Vec<KeyspacePurge> {
         if !known.live.changes.is_empty() {
             return Vec::new();
         }
@@ -104,7 +107,7 @@ impl KeyspacePurge {
                     .iter()
                     .filter(|node| node.region == region)
                     .filter_map(|node| {
-                        let state = KeyspacePurgeState::of(node.id, id, layout, status)?;
+                        let state = KeyspacePurgeState::for_node(node.id, id, layout, status)?;
                         Some((node.name.clone(), state))
                     })
                     .collect();
@@ -249,7 +252,7 @@ mod tests {
             layout: after.clone(),
             dead: BTreeSet::new(),
         }));
-        assert!(KeyspacePurge::all(&known, &status(&after)).is_empty());
+        assert!(KeyspacePurge::for_removed_regions(&known, &status(&after)).is_empty());
     }
 
     #[test]
@@ -257,7 +260,7 @@ mod tests {
         let before = first_layout(&["eu"]);
         let after = only_in_eu(&before);
         let count = |history: &[&Layout]| {
-            KeyspacePurge::all(&layout_status(history), &status(&after)).len()
+            KeyspacePurge::for_removed_regions(&layout_status(history), &status(&after)).len()
         };
         assert_eq!((count(&[&before, &after]), count(&[&after])), (0, 1));
     }

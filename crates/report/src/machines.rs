@@ -26,13 +26,13 @@ impl MachineMap {
     }
 
     /// Builds the map from node specs.
-    pub fn of<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> MachineMap {
+    pub fn from_specs<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> MachineMap {
         MachineMap::new(nodes.into_iter().map(|n| (&*n.name, n.machine_name())))
     }
 
     /// Whether some machine has several nodes.
     #[must_use]
-    pub fn are_shared(&self) -> bool {
+    pub fn has_multi_node_machine(&self) -> bool {
         self.sizes.len() < self.by_node.len()
     }
 

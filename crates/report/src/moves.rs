@@ -15,8 +15,9 @@ pub struct KeyspaceDiff {
     pub(crate) after: ReplicaAssignments,
     pub(crate) gained: ReplicaAssignments,
     pub(crate) lost: ReplicaAssignments,
-    /// The keyspace size and replica count on the nodes that responded.
+    /// The total size of the keyspace on the nodes that responded, in bytes.
     sample_bytes: u64,
+    /// The number of the keyspace's replicas on the nodes that responded.
     sample_copies: usize,
 }
 
@@ -38,7 +39,7 @@ impl KeyspaceDiff {
         let mut sample_bytes = 0;
         let mut sample_copies = 0;
         for report in &status.nodes {
-            let held = partitions_of(&stored, NodeId(report.id)).count();
+            let held = assigned_partitions(&stored, NodeId(report.id)).count();
             if held > 0 {
                 sample_bytes += report
                     .keyspaces
@@ -62,22 +63,22 @@ impl KeyspaceDiff {
     /// Returns the estimated number of bytes that all nodes must copy.
     #[must_use]
     pub fn bytes_copied(&self) -> u64 {
-        self.bytes_of(self.gained.len())
+        self.estimate_bytes(self.gained.len())
     }
 
     /// Returns the estimated number of bytes that all nodes release.
     #[must_use]
     pub fn bytes_freed(&self) -> u64 {
-        self.bytes_of(self.lost.len())
+        self.estimate_bytes(self.lost.len())
     }
 
     /// Returns the estimated number of bytes that one node must copy.
     #[must_use]
     pub fn bytes_gained_by(&self, node: NodeId) -> u64 {
-        self.bytes_of(partitions_of(&self.gained, node).count())
+        self.estimate_bytes(assigned_partitions(&self.gained, node).count())
     }
 
-    fn bytes_of(&self, replicas: usize) -> u64 {
+    fn estimate_bytes(&self, replicas: usize) -> u64 {
         let bytes = u128::from(self.sample_bytes) * replicas as u128;
         u64::try_from(bytes / self.sample_copies.max(1) as u128).unwrap_or(u64::MAX)
     }
@@ -93,7 +94,7 @@ fn replica_assignments(layout: &Layout, keyspace: &Keyspace) -> ReplicaAssignmen
 }
 
 /// Returns the partitions assigned to `node`.
-pub(crate) fn partitions_of(
+pub(crate) fn assigned_partitions(
     replicas: &ReplicaAssignments,
     node: NodeId,
 ) -> impl Iterator<Item = Partition> {

@@ -25,7 +25,7 @@ pub enum NodeState {
 impl NodeState {
     /// Returns the state's display name.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
             NodeState::Up => "up",
             NodeState::NotReady => "not ready",
@@ -121,7 +121,7 @@ pub struct ReportedStatus {
 }
 
 impl ReportedStatus {
-    pub(crate) fn of(status: &NodeStatus) -> ReportedStatus {
+    pub(crate) fn from_node_status(status: &NodeStatus) -> ReportedStatus {
         ReportedStatus {
             keys: status.keys,
             keys_counted: status.keys_counted,

@@ -94,7 +94,7 @@ impl Overview {
                     },
                     reason: reported.and_then(|reported| reported.not_ready.clone()),
                     ownership: f64::from(own) / f64::from(replicas.max(1)),
-                    reported: reported.map(ReportedStatus::of),
+                    reported: reported.map(ReportedStatus::from_node_status),
                 }
             })
             .collect();
@@ -110,7 +110,7 @@ impl Overview {
             regions::warnings(&regions, &links, &status.node, local_region),
         );
         let redundancy = health::redundancy::warnings(status, layout);
-        let machines = MachineMap::of(layout.nodes());
+        let machines = MachineMap::from_specs(layout.nodes());
         warnings.extend(Warning::group_by_machine(&redundancy, &machines));
         // Detecting removed replicas requires the layout history, which is fetched with the live
         // layouts.
@@ -288,7 +288,9 @@ fn upgrade_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
                  Remaining: {}.",
                 layout.nodes().len() - remaining.len(),
                 layout.nodes().len(),
-                MachineMap::of(layout.nodes()).names(&remaining).join(", ")
+                MachineMap::from_specs(layout.nodes())
+                    .names(&remaining)
+                    .join(", ")
             ),
         )
         .with_nodes(&remaining)
@@ -301,15 +303,15 @@ fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     let others = status.non_members.iter().filter(|node| !node.is_duplicate);
     let notes: Vec<Warning> = others.clone().map(non_member_note).collect();
     let hosts = others.map(|node| (&*node.name, host_of(&node.quic)));
-    if MachineMap::of(layout.nodes()).are_shared() {
+    if MachineMap::from_specs(layout.nodes()).has_multi_node_machine() {
         Warning::group_by_machine(&notes, &MachineMap::new(hosts))
     } else {
         notes
     }
 }
 
-/// Notes about removed nodes that still dial members. A removed node may know only a few of the
-/// current members, so this combines the reports of all.
+/// Returns notes about removed nodes that still try to connect to members. A removed node may know
+/// only a few of the current members, so this combines the reports of all members.
 fn revoked_peer_notes(status: &ClusterStatus) -> Vec<Warning> {
     let peers: BTreeMap<&String, &String> = status
         .nodes

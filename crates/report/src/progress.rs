@@ -51,7 +51,7 @@ pub enum LayoutRole {
 impl LayoutRole {
     /// Returns the role's display name.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
             LayoutRole::Normal => "normal",
             LayoutRole::Joining => "joining",
@@ -174,7 +174,7 @@ impl LayoutProgress {
         } else {
             None
         };
-        let keyspace_purges = KeyspacePurge::all(known, status);
+        let keyspace_purges = KeyspacePurge::for_removed_regions(known, status);
         let is_purging = keyspace_purges.iter().any(KeyspacePurge::is_in_progress);
         LayoutProgress {
             version: newest.version(),
@@ -208,7 +208,7 @@ impl LayoutProgress {
 
     /// Returns the names of the unresponsive nodes that the change is waiting for.
     #[must_use]
-    pub fn waits_for(&self) -> Vec<&str> {
+    pub fn unresponsive_blockers(&self) -> Vec<&str> {
         let is_in_progress = matches!(
             self.stage,
             LayoutStage::Bootstrapping | LayoutStage::Retiring

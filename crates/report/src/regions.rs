@@ -101,8 +101,8 @@ fn merge_link(link: &mut RegionLink, other: &RegionLink) {
     link.bytes_per_second += other.bytes_per_second;
     link.lag_ms = link.lag_ms.max(other.lag_ms);
     link.backlog = link.backlog.max(other.backlog);
-    // If one node reaches the region, the link works. A restarted node counts only the time
-    // since its start, so the longer time is correct.
+    // The link works if any node reaches the region. Otherwise keep the longer outage duration,
+    // because a restarted node counts only the time since its start.
     let both = link.unreachable_s.zip(other.unreachable_s);
     link.unreachable_s = both.map(|(one, other)| one.max(other));
 }
@@ -116,7 +116,7 @@ pub(crate) fn is_link_down(links: &[RegionLink], from: &str, to: &str) -> bool {
 /// Whether the link between two regions is saturated in either direction, in which case status
 /// requests may time out too. A saturated link always produces its own warning.
 pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool {
-    let mut links = with_backlog(links, BacklogTrend::Growing);
+    let mut links = links_with_trend(links, BacklogTrend::Growing);
     links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
 }
 
@@ -160,7 +160,7 @@ pub(crate) fn warnings(
         )
         .with_nodes(&nodes)
     });
-    // A region that is unreachable from here is already reported above.
+    // A region that the queried node cannot reach was already reported above.
     let between = links.iter().filter_map(|link| {
         let is_known = is_unreachable(&link.from) || is_unreachable(&link.to);
         let is_reverse_reported = link.from > link.to && is_link_down(links, &link.to, &link.from);
@@ -179,7 +179,7 @@ pub(crate) fn warnings(
             ),
         ))
     });
-    let saturated = with_backlog(links, BacklogTrend::Growing).map(|link| {
+    let saturated = links_with_trend(links, BacklogTrend::Growing).map(|link| {
         let from = &link.from;
         let to = &link.to;
         let lag = format_seconds(link.lag_ms / 1_000);
@@ -196,7 +196,7 @@ pub(crate) fn warnings(
 
 /// A note for each link that is catching up.
 pub(crate) fn notes(links: &[RegionLink]) -> Vec<Warning> {
-    let draining = with_backlog(links, BacklogTrend::Draining).map(|link| {
+    let draining = links_with_trend(links, BacklogTrend::Draining).map(|link| {
         let from = &link.from;
         let to = &link.to;
         let lag = format_seconds(link.lag_ms / 1_000);
@@ -208,7 +208,10 @@ pub(crate) fn notes(links: &[RegionLink]) -> Vec<Warning> {
     draining.collect()
 }
 
-fn with_backlog(links: &[RegionLink], trend: BacklogTrend) -> impl Iterator<Item = &RegionLink> {
+fn links_with_trend(
+    links: &[RegionLink],
+    trend: BacklogTrend,
+) -> impl Iterator<Item = &RegionLink> {
     links.iter().filter(move |link| link.backlog == Some(trend))
 }
 
@@ -307,7 +310,8 @@ mod tests {
             let found = warnings(late, &[]);
             assert_warning(&found, RegionLinkSaturated, &[], &["eu to us", "46s"]);
         }
-        // A node that no other node reaches is still named, and so is one behind another link.
+        // A node still gets a warning if no other node reaches it, or if it is behind a different
+        // link.
         assert_warning(&warnings(&[3], &[3])[1..], NodeDown, &["node-3"], &[]);
         assert_warning(&warnings(&[4], &[])[1..], NodeDown, &["node-4"], &[]);
     }

@@ -7,7 +7,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
 use crate::alteration::StagedKeyspaceChange;
-use crate::moves::{KeyspaceDiff, ReplicaAssignments, partitions_of};
+use crate::moves::{KeyspaceDiff, ReplicaAssignments, assigned_partitions};
 
 /// The key prefix of staged changes in the [system bucket](quorate_protocol::CLUSTER_BUCKET). It is
 /// followed by a node name, or by
@@ -268,7 +268,7 @@ impl LayoutPlan {
                 |select: fn(&KeyspaceDiff) -> &ReplicaAssignments| -> BTreeSet<Partition> {
                     let partitions = moves
                         .iter()
-                        .flat_map(|diff| partitions_of(select(diff), id));
+                        .flat_map(|diff| assigned_partitions(select(diff), id));
                     partitions.collect()
                 };
             let before = partitions_in(|diff| &diff.before);
@@ -342,7 +342,7 @@ mod tests {
         alteration, default_keyspace, first_layout, layout_status, nodes, status,
     };
 
-    /// The plan if each node stores 600 MiB of the keyspace `default`.
+    /// Returns the plan for a cluster in which each node stores 600 MiB of the keyspace `default`.
     fn plan(current: &Layout, next: &Layout) -> LayoutPlan {
         let mut status = status(current);
         for report in &mut status.nodes {

@@ -29,7 +29,7 @@ use crate::balance::{Member, ZoneBounds};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replica {
     member: usize,
-    /// Whether the member already had this replica, and so keeps its position.
+    /// Whether the node already had this replica, and so keeps its position in the list.
     kept: bool,
     /// The previous owner of this replica, if `member` took it over.
     from: Option<usize>,
@@ -60,12 +60,13 @@ impl Replica {
     }
 }
 
-/// Maximum number of trials per partition. It bounds the time of a layout change: with the default
-/// 256 partitions it allows a million trials, which take about ten milliseconds. Without a bound,
-/// the time would grow with the square of the number of partitions.
+/// Maximum number of trial swaps per partition in the local search. It bounds the time of a layout
+/// change: with the default 256 partitions it allows a million trials, which take about ten
+/// milliseconds. Without a bound, the time would grow with the square of the number of partitions.
 const TRIALS_PER_PARTITION: usize = 4096;
 
-/// Orders the lists and returns their members.
+/// Orders each partition's preference list, and returns the lists as indexes into the region's
+/// members.
 pub(crate) fn arrange(
     members: &[Member],
     bounds: &ZoneBounds,
@@ -81,7 +82,8 @@ pub(crate) fn arrange(
     {
         while arrangement.reorder() | arrangement.swap_between_lists(&mut trials) {}
     } else {
-        // Every order within the lists is allowed, so reordering alone suffices.
+        // Every order within the preference lists is allowed, so reordering alone suffices to
+        // balance them.
         while arrangement.reorder() {}
     }
     arrangement
@@ -96,12 +98,12 @@ struct ReplicaOrdering<'a> {
     bounds: &'a ZoneBounds,
     lists: Vec<Vec<Replica>>,
     replica_count: usize,
-    /// Number of replicas of each member, over all lists.
+    /// Number of replicas of each node, over all preference lists.
     total: Vec<i64>,
     /// Number of replicas of each member within each prefix of the lists, at index
     /// `member * replica_count + prefix_length - 1`. The last prefix is the whole list.
     within: Vec<i64>,
-    /// Number of newly assigned replicas in each list.
+    /// Number of newly assigned replicas in each partition's preference list.
     changed: Vec<i64>,
 }
 
@@ -162,8 +164,8 @@ impl<'a> ReplicaOrdering<'a> {
                         if !is_unordered {
                             return a.cmp(&b);
                         }
-                        // Replicas already within this prefix, relative to all replicas of the
-                        // member.
+                        // Compare the members by the fraction of their replicas that is already
+                        // within this list prefix.
                         let a = list[a].member;
                         let b = list[b].member;
                         let x = self.prefix_count(a, position);

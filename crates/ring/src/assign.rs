@@ -18,9 +18,9 @@ use crate::flow::Network;
 /// One region whose replicas are to be assigned.
 pub(crate) struct Region {
     pub(crate) partitions: usize,
-    /// Replicas of each partition, at most as many as there are members.
+    /// The number of replicas per partition, at most the number of members.
     pub(crate) replica_count: usize,
-    /// Sorted by id.
+    /// The region's nodes, sorted by id.
     pub(crate) members: Vec<Member>,
     /// Each partition's list in the previous layout, as indexes into `members`. `None` is a replica
     /// on a node that has left. Empty if there is no previous layout.
@@ -30,9 +30,9 @@ pub(crate) struct Region {
 impl Region {
     /// Returns the ordered list of each partition, as indexes into `members`.
     pub(crate) fn assign(&self) -> Vec<Vec<usize>> {
-        let bounds = ZoneBounds::of(&self.members, self.replica_count);
+        let bounds = ZoneBounds::new(&self.members, self.replica_count);
         let mut shares =
-            ReplicaQuotas::of(&self.members, &bounds, self.partitions, self.replica_count);
+            ReplicaQuotas::new(&self.members, &bounds, self.partitions, self.replica_count);
         let lists = if self.previous.is_empty() {
             // There is no data to move yet, so use exactly the fair shares, without tolerance.
             shares.least.clone_from(&shares.fair);
@@ -86,8 +86,8 @@ impl Region {
         lists
     }
 
-    /// Returns sets of nodes that obey the zone rule and the shares, with the fewest replicas that
-    /// are not in `kept`.
+    /// Returns each partition's set of nodes. The sets obey the zone spreading rule and the nodes'
+    /// shares, with as few replicas as possible that are not in `kept`.
     fn place_with_fewest_moves(
         &self,
         bounds: &ZoneBounds,
@@ -145,8 +145,8 @@ impl Region {
         sets
     }
 
-    /// Orders the sets like the previous lists. Remaining nodes keep their positions, and newly
-    /// assigned nodes fill the vacated ones.
+    /// Orders each partition's node set like its previous preference list. Remaining nodes keep
+    /// their positions, and newly assigned nodes fill the vacated ones.
     fn keep_order(&self, sets: Vec<Vec<usize>>) -> Vec<Vec<Replica>> {
         let mut lists = Vec::with_capacity(sets.len());
         for (set, previous) in sets.into_iter().zip(&self.previous) {

@@ -38,7 +38,8 @@
 pub(crate) struct Member {
     /// The node's id. It breaks ties, so that a layout does not depend on the order of the nodes.
     pub(crate) id: u64,
-    /// At least 1. A machine's weight is the sum of those of its nodes, which may exceed `u32`.
+    /// The node's weight, at least 1. A machine's weight is the sum of its nodes' weights, which
+    /// may exceed `u32`.
     pub(crate) weight: u64,
     /// The index of the node's zone within the region.
     pub(crate) zone: usize,
@@ -54,7 +55,7 @@ pub(crate) struct ZoneBounds {
 impl ZoneBounds {
     /// The most even spread of `replica_count` replicas over the zones of these nodes. There must
     /// be at least as many nodes as replicas.
-    pub(crate) fn of(members: &[Member], replica_count: usize) -> ZoneBounds {
+    pub(crate) fn new(members: &[Member], replica_count: usize) -> ZoneBounds {
         assert!(
             replica_count <= members.len(),
             "replica count exceeds node count"
@@ -93,7 +94,7 @@ pub(crate) struct ReplicaQuotas {
 }
 
 impl ReplicaQuotas {
-    pub(crate) fn of(
+    pub(crate) fn new(
         members: &[Member],
         bounds: &ZoneBounds,
         partitions: usize,
@@ -144,7 +145,7 @@ impl ReplicaQuotas {
     }
 }
 
-/// Replicas per weight, compared without rounding.
+/// A load, as a fraction of replicas per weight that is compared without rounding.
 #[derive(Clone, Copy)]
 struct Ratio(u32, u64);
 
@@ -217,7 +218,7 @@ mod tests {
             .enumerate()
             .flat_map(|(zone, &nodes)| vec![(1, zone); nodes])
             .collect();
-        let bounds = ZoneBounds::of(&members(&nodes), replica_count);
+        let bounds = ZoneBounds::new(&members(&nodes), replica_count);
         (bounds.least, bounds.most)
     }
 
@@ -232,29 +233,29 @@ mod tests {
         assert_eq!(bounds(&[2, 2, 2, 2], 5), (vec![1; 4], vec![2; 4]));
     }
 
-    fn fair(nodes: &[(u64, usize)], partitions: usize, replica_count: usize) -> Vec<u32> {
+    fn fair_shares(nodes: &[(u64, usize)], partitions: usize, replica_count: usize) -> Vec<u32> {
         let members = members(nodes);
-        let bounds = ZoneBounds::of(&members, replica_count);
-        ReplicaQuotas::of(&members, &bounds, partitions, replica_count).fair
+        let bounds = ZoneBounds::new(&members, replica_count);
+        ReplicaQuotas::new(&members, &bounds, partitions, replica_count).fair
     }
 
     #[test]
     fn shares_follow_weights_within_the_zone_rule() {
         assert_eq!(
-            fair(&[(1, 0), (2, 0), (3, 0), (6, 0)], 64, 1),
+            fair_shares(&[(1, 0), (2, 0), (3, 0), (6, 0)], 64, 1),
             [5, 11, 16, 32]
         );
         // No node holds a partition twice: weights 1, 1, 2 with three replicas are equal shares.
-        assert_eq!(fair(&[(1, 0), (1, 0), (2, 0)], 64, 3), [64, 64, 64]);
-        // The first zone has one small node and must bear a third; the others share the rest by
-        // weight.
+        assert_eq!(fair_shares(&[(1, 0), (1, 0), (2, 0)], 64, 3), [64, 64, 64]);
+        // The first zone has one small node, but must hold a third of the replicas. The other nodes
+        // share the rest by weight.
         assert_eq!(
-            fair(&[(1, 0), (10, 1), (30, 1), (20, 2), (20, 2)], 64, 3),
+            fair_shares(&[(1, 0), (10, 1), (30, 1), (20, 2), (20, 2)], 64, 3),
             [64, 16, 48, 32, 32]
         );
         // More zones than replicas: the heavy zone is capped at one replica of every partition.
         assert_eq!(
-            fair(&[(90, 0), (90, 0), (10, 1), (10, 2), (10, 3)], 60, 2),
+            fair_shares(&[(90, 0), (90, 0), (10, 1), (10, 2), (10, 3)], 60, 2),
             [30, 30, 20, 20, 20]
         );
     }
@@ -262,8 +263,8 @@ mod tests {
     #[test]
     fn bounds_enclose_the_fair_numbers() {
         let members = members(&[(7, 0), (5, 0), (3, 1), (9, 1), (100, 2)]);
-        let bounds = ZoneBounds::of(&members, 3);
-        let shares = ReplicaQuotas::of(&members, &bounds, 256, 3);
+        let bounds = ZoneBounds::new(&members, 3);
+        let shares = ReplicaQuotas::new(&members, &bounds, 256, 3);
         for index in 0..members.len() {
             assert!(
                 shares.least[index] <= shares.fair[index]

@@ -35,7 +35,7 @@ pub enum LayoutError {
     /// A keyspace has a list of regions, but the list is empty.
     #[error("keyspace region list must not be empty")]
     NoRegions,
-    /// An alteration names a region that has no nodes.
+    /// A replication change names a region that has no nodes.
     #[error("region '{region}' not found in the new layout (available: {})", .known.join(", "))]
     UnknownRegion {
         /// The region, shortened for printing.
@@ -46,21 +46,21 @@ pub enum LayoutError {
     /// The home region of a keyspace is not among its regions.
     #[error("home region '{0}' has no replicas; add it to the keyspace's regions")]
     HomeWithoutReplicas(String),
-    /// An alteration raises `n` above the number of machines in a region.
+    /// A replication change raises `n` above the number of machines in a region.
     #[error("n={n} exceeds the number of machines in region '{region}' ({machines})")]
     TooFewMachines {
         /// The requested replication factor.
         n: u8,
         /// The region.
         region: String,
-        /// Its number of machines.
+        /// The number of machines in the region.
         machines: usize,
     },
-    /// An alteration targets the system keyspace `quorate.cluster`.
+    /// A replication change targets the system keyspace `quorate.cluster`.
     #[error("system keyspace 'quorate.cluster' cannot be altered")]
     ClusterKeyspaceAltered,
-    /// An alteration would replicate a linearizable keyspace to all regions instead of listing
-    /// them.
+    /// A replication change would place a linearizable keyspace in all regions, instead of an
+    /// explicit list of regions.
     #[error("a linearizable keyspace requires an explicit region list")]
     LinearizableInAllRegions,
     /// More than [`ALTERED_KEYSPACES_MAX`](crate::ALTERED_KEYSPACES_MAX) keyspaces were altered.
@@ -105,7 +105,7 @@ pub enum LayoutError {
         what: &'static str,
         /// The text that was found, shortened for printing.
         text: String,
-        /// Why it is invalid.
+        /// Why the text is invalid.
         reason: &'static str,
     },
     /// The layout's version is 0, or is the last one and has no successor.
@@ -184,11 +184,11 @@ pub enum LayoutError {
     Unrelated {
         /// The cluster of the older layout.
         old: ClusterId,
-        /// Its number of partitions.
+        /// The number of partitions in the older layout.
         old_partitions: u16,
         /// The cluster of the newer layout.
         new: ClusterId,
-        /// Its number of partitions.
+        /// The number of partitions in the newer layout.
         new_partitions: u16,
     },
 }

@@ -65,7 +65,7 @@ impl Network {
         let mut potential = vec![0; self.leaving.len()];
         let mut sent = 0;
         while self.update_potentials(source, sink, &mut potential) {
-            while let Some(level) = self.levels(source, sink, &potential) {
+            while let Some(level) = self.build_level_graph(source, sink, &potential) {
                 let mut tried = vec![0; self.leaving.len()];
                 loop {
                     let more = self.push(source, sink, u32::MAX, &potential, &level, &mut tried);
@@ -122,7 +122,7 @@ impl Network {
 
     /// Builds Dinic's level graph: each vertex's number of arcs from the source along shortest
     /// paths. Returns `None` if no such path reaches the sink.
-    fn levels(&self, source: usize, sink: usize, potential: &[i64]) -> Option<Vec<u32>> {
+    fn build_level_graph(&self, source: usize, sink: usize, potential: &[i64]) -> Option<Vec<u32>> {
         let mut level = vec![u32::MAX; self.leaving.len()];
         level[source] = 0;
         let mut queue = VecDeque::from([source]);

@@ -45,8 +45,8 @@ pub struct Keyspace {
     pub n: u8,
     /// The initial regions: sorted, distinct, at least one. `None` means every region.
     pub regions: Option<Vec<String>>,
-    /// Whether its buckets are linearizable. Such a keyspace has the same nodes as the ordinary
-    /// keyspace with the same `n` and regions, but its own vnodes.
+    /// Whether the keyspace's buckets are linearizable. Such a keyspace has the same nodes as the
+    /// ordinary keyspace with the same `n` and regions, but its own vnodes.
     pub is_linearizable: bool,
     /// The name that a client chose, if any.
     pub name: Option<String>,
@@ -55,7 +55,7 @@ pub struct Keyspace {
     pub salt: u16,
 }
 
-/// The serialised form: the same fields, not yet validated.
+/// The serialised form of a [`Keyspace`]: the same fields, not yet validated.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Keyspace")]
 struct RawKeyspace {
@@ -96,7 +96,7 @@ impl Keyspace {
     /// # Errors
     ///
     /// [`LayoutError::ReplicationFactor`] if `n` is out of bounds.
-    pub fn of_cluster(n: u8) -> Result<Keyspace, LayoutError> {
+    pub fn system_keyspace(n: u8) -> Result<Keyspace, LayoutError> {
         Keyspace::new(n, None)?.named(Some(CLUSTER_KEYSPACE_NAME))
     }
 

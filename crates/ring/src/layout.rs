@@ -26,15 +26,15 @@ pub struct Layout {
     /// See [`Layout::digest`]. It is the first field, so that a comparison of different layouts
     /// ends early.
     digest: [u8; 32],
-    /// At least 1.
+    /// The layout version, at least 1.
     version: u64,
     /// See [`Layout::feature_level`].
     level: u32,
     cluster: ClusterId,
-    /// A power of two.
+    /// The number of partitions, a power of two.
     partitions: u16,
     replicas: u8,
-    /// Sorted by id. Ids are unique, and names are unique too. Never empty.
+    /// The nodes, sorted by id. Never empty, and both ids and names are unique.
     nodes: Arc<[NodeSpec]>,
     /// One ring for each region that has nodes, sorted by name.
     rings: Arc<[Ring]>,
@@ -44,11 +44,11 @@ pub struct Layout {
 /// A node's load in a layout, summed over all partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
-    /// The number of partitions that the node replicates. It stores these for a bucket whose
-    /// replication factor equals the list length in its region.
+    /// The number of partitions that the node replicates. The node stores all of them for a bucket
+    /// whose replication factor equals the length of its region's replica lists.
     pub replicas: u32,
-    /// The number of partitions for which the node is first in its region's list. It stores these
-    /// for a bucket with replication factor 1.
+    /// The number of partitions for which the node is the first replica in its region. The node
+    /// stores only these for a bucket with replication factor 1.
     pub firsts: u32,
 }
 
@@ -144,8 +144,11 @@ impl Layout {
     /// valid.
     fn assign_replicas(mut self, previous: Option<&Layout>) -> Layout {
         let mut rings = Vec::new();
-        for (region, machines) in machines::by_region(&self.nodes) {
-            let replicas = usize::from(self.replicas.max(self.table.n_max_in(region)));
+        for (region, machines) in machines::group_by_region(&self.nodes) {
+            let replicas = usize::from(
+                self.replicas
+                    .max(self.table.max_altered_replication_factor(region)),
+            );
             let mut before: Vec<Vec<NodeId>> = Vec::new();
             if let Some(layout) = previous
                 && let Some(ring) = layout.ring(region)
@@ -168,9 +171,9 @@ impl Layout {
         self.with_digest()
     }
 
-    /// Rebalances the previous `lists` of a region if they are about to grow to `replicas`. Lists
-    /// grow at their ends, so joining nodes would otherwise get no data from keyspaces with fewer
-    /// replicas (rule A5). Growth up to the default `n` needs no such step.
+    /// Rebalances a region's previous replica `lists` if they are about to grow to `replicas`.
+    /// Lists grow at their ends, so joining nodes would otherwise get no data from keyspaces with
+    /// fewer replicas (rule A5). Growth up to the default `n` needs no rebalancing.
     fn rebalance_before_growth(
         &self,
         machines: &Machines,
@@ -228,8 +231,8 @@ impl Layout {
         partition.0 < self.partitions
     }
 
-    /// The replication factor of the lists in each region that has enough machines. The lists are
-    /// longer if an altered keyspace requires it.
+    /// The per-region replication factor for which the replica lists are balanced. A region with
+    /// too few machines has shorter lists, and an altered keyspace may require longer ones.
     pub fn replicas(&self) -> u8 {
         self.replicas
     }
@@ -280,7 +283,8 @@ impl Layout {
     /// longer name still gets a partition, but its length is taken modulo 256.
     pub fn partition_of(&self, bucket: &str, key: &[u8]) -> Partition {
         let bits = self.partitions.trailing_zeros();
-        // A cluster with one partition would shift by all bits.
+        // Shift twice, because a single shift by all 64 bits would overflow in a cluster with one
+        // partition.
         Partition((key_hash(bucket, key) >> 48 >> (16 - bits)) as u16)
     }
 
@@ -328,7 +332,8 @@ impl Layout {
             hash_text(&mut hasher, &node.http);
             hash_text(&mut hasher, node.machine.as_deref().unwrap_or_default());
         }
-        // The regions and the lengths of their lists follow from the nodes.
+        // The regions and the lengths of their replica lists follow from the nodes, so they need
+        // not be hashed.
         for ring in self.rings.iter() {
             for &index in ring.lists().flatten() {
                 hasher.update(&self.node_id(index).0.to_be_bytes());
@@ -398,7 +403,7 @@ impl TryFrom<RawLayout> for Layout {
         }
         let partitions = usize::from(raw.partitions);
         let nodes = spec::sort_by_id(raw.nodes)?;
-        let regions = machines::by_region(&nodes);
+        let regions = machines::group_by_region(&nodes);
         if !regions.keys().eq(raw.replica_lists.keys()) {
             return Err(LayoutError::ReplicaRegions {
                 expected: regions.keys().map(|name| name.to_string()).collect(),
@@ -429,7 +434,7 @@ impl TryFrom<RawLayout> for Layout {
     }
 }
 
-/// Validates one region's lists, and converts their node ids to indexes into `nodes`.
+/// Validates one region's replica lists, and converts their node ids to indexes into `nodes`.
 fn checked_lists(
     region: &str,
     nodes: &[NodeSpec],
@@ -443,7 +448,7 @@ fn checked_lists(
             found: lists.len(),
         });
     }
-    // All lists of a region have the same length, and none is empty.
+    // All replica lists of a region must have the same length, and none may be empty.
     let replica_count = lists.first().map_or(0, Vec::len).max(1);
     (0..)
         .map(Partition)

@@ -20,7 +20,7 @@ pub(crate) type Machines = Vec<Vec<u16>>;
 
 /// Groups the nodes by region, and by machine within each region. `u16` suffices, because
 /// [`MAX_NODES`](crate::MAX_NODES) fits into it.
-pub(crate) fn by_region(nodes: &[NodeSpec]) -> BTreeMap<&str, Machines> {
+pub(crate) fn group_by_region(nodes: &[NodeSpec]) -> BTreeMap<&str, Machines> {
     let mut regions: BTreeMap<&str, BTreeMap<&str, Vec<u16>>> = BTreeMap::new();
     for (index, node) in (0..).zip(nodes) {
         let machines = regions.entry(&node.region).or_default();
@@ -115,8 +115,8 @@ pub(crate) fn assign(
             }
         }
         for (position, held) in (0..replica_count).map(partitions_at).enumerate() {
-            // Assign new partitions up front, so that rounding does not favour the same nodes at
-            // every position.
+            // Assign the machine's new partitions up front, so that rounding does not favour the
+            // same nodes at every list position.
             let initial = held
                 .iter()
                 .map(|&p| {
@@ -158,7 +158,7 @@ fn to_machine_indexes(list: &[NodeId], machine_of: &BTreeMap<NodeId, usize>) -> 
         .collect()
 }
 
-/// The number of replicas that each node of a machine has at each list position.
+/// The number of replicas that each node of a machine has at each preference list position.
 struct ReplicaRankCounts {
     weights: Vec<u64>,
     counts: Vec<Vec<u64>>,
@@ -196,7 +196,7 @@ fn spread_losses(
     holder: impl Fn(usize) -> Option<usize>,
 ) {
     let had = |partition: usize, member| region.previous[partition].contains(&Some(member));
-    // Pairs of a partition and its node. `kept` has one list per position.
+    // `kept` has one entry per list position, with pairs of a partition and the node that holds it.
     let mut kept = vec![Vec::new(); region.replica_count];
     let mut lost = Vec::new();
     for (partition, list) in lists.iter().enumerate() {
@@ -216,7 +216,8 @@ fn spread_losses(
         }
     }
     let zone = |member: usize| region.members[member].zone;
-    // The zone rule still holds if the position keeps its zone, or gets a zone that the list lacks.
+    // Replicas stay spread over the zones if the list position keeps its zone, or gets a zone that
+    // the list lacks.
     let fits = |list: &[usize], position: usize, member: usize| {
         let is_new_zone = list.iter().all(|&other| zone(other) != zone(member));
         is_new_zone || zone(list[position]) == zone(member) && !list.contains(&member)

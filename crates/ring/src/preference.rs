@@ -31,14 +31,14 @@ impl Layout {
         let partition = self.index(partition);
         let replication = self.replication(keyspace);
         let n = usize::from(replication.n);
-        self.rings_of(&replication)
+        self.replica_rings(&replication)
             .flat_map(|ring| &ring.order(partition)[..ring.machines.min(n)])
             .map(|&index| self.node_id(index))
             .collect()
     }
 
     /// The rings of the regions with replicas: the home region first, then the others by age.
-    fn rings_of<'a>(&'a self, replication: &'a Replication) -> impl Iterator<Item = &'a Ring> {
+    fn replica_rings<'a>(&'a self, replication: &'a Replication) -> impl Iterator<Item = &'a Ring> {
         let home = replication.home.as_ref();
         let others = self
             .regions_by_age()
@@ -68,7 +68,7 @@ impl Layout {
         let replication = self.replication(keyspace);
         let n = usize::from(replication.n);
         let rest: Vec<_> = self
-            .rings_of(&replication)
+            .replica_rings(&replication)
             .map(|ring| &ring.order(partition)[ring.machines.min(n)..])
             .collect();
         let outside = self

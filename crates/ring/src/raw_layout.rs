@@ -17,7 +17,8 @@ pub(crate) struct RawLayout {
     pub(crate) nodes: Vec<NodeSpec>,
     /// For each region, the ordered list of replicas of each partition.
     pub(crate) replica_lists: BTreeMap<String, Vec<Vec<NodeId>>>,
-    /// The regions, the oldest first. Missing ones follow in the order of their first nodes.
+    /// The regions, oldest first. Regions that are missing here count as the newest, in the order
+    /// of their first nodes.
     #[serde(default)]
     pub(crate) regions_by_age: Vec<String>,
     /// The replication of each keyspace that was altered.

@@ -43,7 +43,7 @@ impl Replication {
 pub struct ReplicationChange {
     /// The keyspace to alter.
     pub keyspace: Keyspace,
-    /// Its replication in the next layout.
+    /// The keyspace's replication in the next layout.
     pub to: Replication,
 }
 
@@ -56,9 +56,9 @@ pub(crate) struct ReplicationTable {
 }
 
 impl ReplicationTable {
-    /// Returns the table for these nodes, which must be sorted by id. New regions come last, in the
-    /// order of their first nodes. A keyspace whose home region has left gets its oldest region as
-    /// the new home.
+    /// Updates the table for these nodes, which must be sorted by id. New regions come last, in the
+    /// order of their first nodes. A keyspace whose home region has left the cluster gets its
+    /// oldest region as the new home region.
     pub(crate) fn for_nodes(mut self, nodes: &[NodeSpec]) -> Self {
         let mut regions: Vec<String> = Vec::new();
         let kept = self
@@ -78,7 +78,7 @@ impl ReplicationTable {
     }
 
     /// The greatest `n` among the altered keyspaces that cover `region`, or 0.
-    pub(crate) fn n_max_in(&self, region: &str) -> u8 {
+    pub(crate) fn max_altered_replication_factor(&self, region: &str) -> u8 {
         let rows = self.rows.values().filter(|row| row.covers(region));
         rows.map(|row| row.n).max().unwrap_or(0)
     }
@@ -138,7 +138,7 @@ impl Layout {
         &self.table().regions
     }
 
-    /// The table of the next layout, which has these nodes.
+    /// Returns the replication table for the next layout, which has these nodes.
     pub(crate) fn next_table(
         &self,
         nodes: &[NodeSpec],
@@ -174,7 +174,7 @@ fn check_alteration(
     if keyspace.is_linearizable && to.regions.is_none() {
         return Err(LayoutError::LinearizableInAllRegions);
     }
-    let machines = crate::machines::by_region(nodes);
+    let machines = crate::machines::group_by_region(nodes);
     let added = to
         .regions
         .iter()

@@ -15,8 +15,8 @@ pub const DEFAULT_PARTITIONS: u16 = 256;
 /// before anything is allocated from it.
 pub const MAX_PARTITIONS: u16 = 4096;
 
-/// The default of [`LayoutSpec::replicas`]: the per-region replication factor for which the lists
-/// are balanced.
+/// The default of [`LayoutSpec::replicas`]: the per-region replication factor for which the replica
+/// lists are balanced.
 pub const DEFAULT_REPLICAS: u8 = 3;
 
 /// Maximum number of nodes in a layout. The limit comes from the connections and not from
@@ -51,7 +51,7 @@ pub struct NodeSpec {
     /// The `host:port` at which other nodes and clients reach the node over QUIC. It is not
     /// interpreted here. At most 259 bytes without spaces or control characters.
     pub quic: String,
-    /// The node's HTTP `host:port`, with the same limits.
+    /// The node's HTTP `host:port`, with the same limits as `quic`.
     pub http: String,
     /// The machine on which the node runs, with the same limits as a name. Two replicas of a
     /// partition never share a machine. `None` means a machine named after the node; see
@@ -74,7 +74,8 @@ impl NodeSpec {
 /// An operator's description of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutSpec {
-    /// A power of two from 1 to [`MAX_PARTITIONS`]. It can never be changed.
+    /// The number of partitions: a power of two from 1 to [`MAX_PARTITIONS`]. It can never be
+    /// changed.
     pub partitions: u16,
     /// The per-region replication factor for which the lists are balanced, from 1 to
     /// [`MAX_REPLICATION_FACTOR`]. A bucket with fewer replicas uses a prefix of each list, which

@@ -31,8 +31,8 @@ use crate::Durability;
 /// sync.
 const WRITE_BYTES_MAX: usize = 8 << 20;
 
-/// The commit delay applies only after a synced write of at least this many batches. With fewer, it
-/// would add latency without saving syncs.
+/// The commit delay applies only after a synced write of at least this many batches. With fewer
+/// batches, the delay would add latency without saving syncs.
 const GATHER_BATCHES_MIN: usize = 6;
 
 /// The commit delay as a multiple of the last write's duration, because a slow disk gains more from
@@ -76,7 +76,8 @@ pub(crate) type OnEvent = Box<dyn Fn(CommitEvent) + Send>;
 #[derive(Debug, Default)]
 struct Inbox {
     waiting: Vec<QueuedBatch>,
-    /// The free space of the disk, if it was reported since the committer last freed space.
+    /// The latest free space report that the committer has not handled yet. It requests space
+    /// reclamation.
     disk: Option<DiskSpace>,
     /// Whether the committer sleeps. `push` wakes it only in this case, because each wake-up costs
     /// a system call.
@@ -109,7 +110,7 @@ pub(crate) struct Committer {
 }
 
 impl Committer {
-    /// Starts the thread.
+    /// Starts the committer thread.
     pub(crate) fn start(
         log: impl Log,
         durability: Durability,
@@ -182,7 +183,7 @@ struct CommitterThread<L> {
     durability: Durability,
     on_event: OnEvent,
     durable_up_to: DurableWatermark,
-    /// How long to wait before the next batches are taken.
+    /// The current commit delay: how long to wait before taking the next batches.
     gather_for: Duration,
 }
 
@@ -277,7 +278,8 @@ impl<L: Log> CommitterThread<L> {
                 self.gather_for = commit_delay(batches.len(), started.elapsed());
             }
         } else if sync && self.durable_up_to.synced.0 + 1 < first.0 {
-            // The batches are empty, but an earlier one is unsynced, whichever thread wrote it.
+            // These batches are empty, but an earlier batch still needs a sync, whichever thread
+            // wrote it.
             self.log.sync()?;
         }
         self.durable_up_to.written = last;
@@ -297,8 +299,8 @@ fn commit_delay(batches: usize, took: Duration) -> Duration {
     }
 }
 
-/// How many of these batches fit into one write. At least 1, because a single batch may exceed the
-/// limit.
+/// Returns how many leading batches fit into one write. The result is at least 1, because a single
+/// batch may exceed `WRITE_BYTES_MAX`.
 fn group_len(batches: &[QueuedBatch]) -> usize {
     let mut bytes = 0;
     for (index, queued) in batches.iter().enumerate() {

@@ -28,15 +28,15 @@ impl Distribution {
     }
 
     /// Records a sample.
-    pub fn count(&self, number: u64) {
+    pub fn record(&self, number: u64) {
         let index = self.bounds.partition_point(|bound| *bound < number);
         self.counts[index].fetch_add(1, Ordering::Relaxed);
         self.sum.fetch_add(number, Ordering::Relaxed);
     }
 
     /// Records a duration in whole microseconds.
-    pub fn count_us(&self, duration: Duration) {
-        self.count(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+    pub fn record_duration(&self, duration: Duration) {
+        self.record(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Returns each bucket's inclusive upper bound and count. The last bucket has no bound.
@@ -69,14 +69,15 @@ const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 1024];
 pub struct Counters {
     /// Committed batches.
     pub commits: AtomicU64,
-    /// The size of these batches, as in [`Batch::size_bytes`](quorate_storage::Batch::size_bytes).
+    /// The total size of the committed batches, as in
+    /// [`Batch::size_bytes`](quorate_storage::Batch::size_bytes).
     pub commit_bytes: AtomicU64,
-    /// Writes with a sync, and syncs without a write.
+    /// The number of syncs, whether or not they were part of a write.
     pub syncs: AtomicU64,
     /// Blocks that lookups and seeks read from files after a cache miss. Each large value counts as
     /// one block, even if it was cached.
     pub block_reads: AtomicU64,
-    /// How many batches shared one write.
+    /// The number of batches in each group write.
     pub batches_per_write: Distribution,
     /// The duration of each write without a sync, in microseconds.
     pub unsynced_us: Distribution,
@@ -108,17 +109,17 @@ impl Counters {
     pub(crate) fn record_write(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
         self.commits.fetch_add(batches as u64, Ordering::Relaxed);
         self.commit_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.batches_per_write.count(batches as u64);
+        self.batches_per_write.record(batches as u64);
         if sync {
             self.record_sync(took);
         } else {
-            self.unsynced_us.count_us(took);
+            self.unsynced_us.record_duration(took);
         }
     }
 
     pub(crate) fn record_sync(&self, took: Duration) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        self.synced_us.count_us(took);
+        self.synced_us.record_duration(took);
         let mean = (7 * self.sync_time() + took) / 8;
         self.sync_mean_us
             .store(mean.as_micros() as u64, Ordering::Relaxed);
@@ -138,7 +139,7 @@ mod tests {
     fn upper_bounds_are_inclusive() {
         let sizes = Distribution::new(&[1, 10]);
         for number in [0, 1, 2, 10, 11, 5_000] {
-            sizes.count(number);
+            sizes.record(number);
         }
         let buckets: Vec<_> = sizes.buckets().collect();
         assert_eq!(buckets, [(Some(1), 2), (Some(10), 2), (None, 2)]);

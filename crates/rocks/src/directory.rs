@@ -32,8 +32,9 @@ const DATABASE: &str = "db";
 pub const START_FILE: &str = "START";
 /// The prefix of the FORMAT file in every version.
 const FORMAT_START: &str = "quorate data directory, ";
-/// The labels that precede the format, the feature level, and the first version that supports this
-/// level. They never change, so that every version can report which version a directory requires.
+/// The labels in the FORMAT file that precede the format number, the feature level, and the first
+/// version that supports this level. They never change, so that every version can report which
+/// version a directory requires.
 const FORMAT_WORDS: [&str; 3] = ["format ", ", level ", ", since version "];
 /// The maximum size of a FORMAT file. A longer file was not written by Quorate.
 const FORMAT_BYTES_MAX: u64 = 256;
@@ -90,7 +91,7 @@ pub enum OpenError {
     Format {
         /// The directory.
         dir: PathBuf,
-        /// The contents of its FORMAT file.
+        /// The contents of the directory's FORMAT file.
         found: String,
         /// The format of this build.
         format: u32,
@@ -104,7 +105,7 @@ pub enum OpenError {
     ForeignFiles {
         /// The directory.
         dir: PathBuf,
-        /// The name of an unexpected file or directory in it.
+        /// The name of an unexpected entry in the directory.
         found: String,
     },
     /// A file of the directory is missing or corrupt. No data was changed.
@@ -117,7 +118,7 @@ pub enum OpenError {
     Corrupt {
         /// The directory.
         dir: PathBuf,
-        /// The cause.
+        /// A description of the damage.
         what: String,
     },
     /// The operating system reported an error. A directory that did not exist or was empty may now
@@ -210,12 +211,12 @@ impl Directory {
     }
 
     /// The path of the database.
-    pub(crate) fn database(&self) -> PathBuf {
+    pub(crate) fn database_path(&self) -> PathBuf {
         self.dir.join(DATABASE)
     }
 
     /// Returns the error that reports damage to this directory.
-    pub(crate) fn corrupt(&self, what: String) -> OpenError {
+    pub(crate) fn corruption_error(&self, what: String) -> OpenError {
         OpenError::Corrupt {
             dir: self.dir.clone(),
             what,
@@ -228,7 +229,7 @@ impl Directory {
     }
 
     /// Marks the directory as complete. Call it once the database exists.
-    pub(crate) fn complete(&mut self) -> Result<(), OpenError> {
+    pub(crate) fn mark_complete(&mut self) -> Result<(), OpenError> {
         let draft = self.dir.join(FORMAT_DRAFT);
         std::fs::rename(&draft, self.dir.join(FORMAT_FILE)).map_err(failed("rename", &draft))?;
         sync_dir(&self.dir)?;
@@ -240,7 +241,7 @@ impl Directory {
     pub(crate) fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), OpenError> {
         if level.number > self.level {
             self.write_temporary_format(level)?;
-            self.complete()?;
+            self.mark_complete()?;
             self.level = level.number;
         }
         Ok(())
@@ -249,7 +250,7 @@ impl Directory {
     /// Syncs the database's WAL files. Only as reliable as the operating system's report of
     /// success.
     pub(crate) fn sync_logs(&self) -> Result<(), OpenError> {
-        let database = self.database();
+        let database = self.database_path();
         for path in files::list(&database, "log").map_err(failed("read", &database))? {
             File::open(&path)
                 .and_then(|log| log.sync_data())
@@ -470,9 +471,9 @@ mod tests {
     fn initialize(dir: &Path) {
         let mut directory = claim(dir).unwrap();
         assert!(directory.is_fresh());
-        std::fs::create_dir_all(directory.database()).unwrap();
-        std::fs::write(directory.database().join("CURRENT"), "").unwrap();
-        directory.complete().unwrap();
+        std::fs::create_dir_all(directory.database_path()).unwrap();
+        std::fs::write(directory.database_path().join("CURRENT"), "").unwrap();
+        directory.mark_complete().unwrap();
     }
 
     #[test]
@@ -552,7 +553,7 @@ mod tests {
             message.contains("install version 0.3.0 or later"),
             "{message}"
         );
-        // The result is the same without a lock file, as in a copied directory.
+        // The directory is also rejected if it has no lock file, as after a copy.
         std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
         assert!(matches!(
             expect_rejection(temp.path()),
@@ -618,10 +619,11 @@ mod tests {
         drop(directory); // interrupted before the database
         let directory = claim(temp.path()).unwrap();
         assert!(directory.is_fresh());
-        std::fs::create_dir_all(directory.database()).unwrap();
+        std::fs::create_dir_all(directory.database_path()).unwrap();
         drop(directory); // interrupted while creating the database
         assert!(claim(temp.path()).unwrap().is_fresh());
-        // FORMAT.new is written before the database, so a torn one means that no database exists.
+        // FORMAT.new is written before the database, so a torn FORMAT.new means that no database
+        // exists.
         std::fs::remove_dir(temp.path().join(DATABASE)).unwrap();
         std::fs::write(temp.path().join(FORMAT_DRAFT), FORMAT_START).unwrap();
         assert!(claim(temp.path()).unwrap().is_fresh());

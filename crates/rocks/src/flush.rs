@@ -9,7 +9,7 @@ use crate::space::numeric_property;
 
 /// Starts a new WAL file, flushes all memtables, and waits for the flush.
 pub(crate) fn flush_all(db: &DB) -> Result<(), Error> {
-    // RocksDB starts a new WAL file only if a memtable has an entry.
+    // Write a dummy delete, because RocksDB starts a new WAL file only if a memtable has an entry.
     db.delete_cf(column(db, Family::Meta), b"")?;
     flush_memtables(db)
 }
@@ -24,7 +24,7 @@ pub(crate) fn flush_and_stop(db: &DB) -> Result<(), Error> {
         }
     }
     flush_memtables(db)?;
-    // A family keeps its old WAL file if another flush of it was in progress.
+    // A column family keeps its old WAL file if another flush of that family was in progress.
     let mut closed_wals = files::list(db.path(), "log").unwrap_or_default();
     closed_wals.pop();
     if closed_wals.iter().any(|wal| is_wal_needed(db, wal)) {

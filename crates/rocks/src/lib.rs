@@ -2,7 +2,7 @@
 //! except in the simulator.
 //!
 //! ```text
-//!   core's thread                              committer's thread
+//!   event loop thread                          committer's thread
 //!   get, visit --> overlay, then database
 //!   commit     --> overlay, batch
 //!   submit     --> queue               ------> one write, one sync, for all queued batches
@@ -18,8 +18,8 @@
 //! has it. *Invariant:* every batch is in the overlay, in the database, or in both. A read that
 //! looks at the overlay first therefore sees all of them.
 //!
-//! While the disk is slow, other threads read rows into the cache before the core needs them
-//! ([`Rocks::enable_prefetch`]).
+//! While the disk is slow, other threads read rows into the cache before the sans-I/O node needs
+//! them ([`Rocks::enable_prefetch`]).
 //!
 //! Only one process can use a data directory at a time. [`OpenError`] lists the reasons why a
 //! directory is rejected, and what to do about each.
@@ -106,8 +106,8 @@ pub struct Rocks {
     last: CommitSeq,
     /// Batches that are committed but not yet submitted.
     pending: Vec<QueuedBatch>,
-    /// `submitted` is the last commit that went to the committer. Everything up to `written` is
-    /// written. The committer is idle while `submitted <= written`.
+    /// The last commit that was passed to the committer. The committer is idle while `submitted <=
+    /// written`.
     submitted: CommitSeq,
     written: CommitSeq,
     synced: CommitSeq,
@@ -126,7 +126,7 @@ pub struct Rocks {
     /// `None` until prefetch is enabled.
     readers: Option<ReaderPool>,
     db: Arc<DB>,
-    /// The last field, so that the lock is released only after the database is closed.
+    /// Declared last, so that the directory lock is released only after the database is closed.
     directory: Directory,
 }
 
@@ -157,9 +157,9 @@ impl Rocks {
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
         let mut directory = Directory::claim(dir, supported)?;
-        let path = directory.database();
+        let path = directory.database_path();
         let recovery = if !directory.is_fresh() {
-            verify(&directory, &options, on_loss)?.recovery
+            verify_and_report_loss(&directory, &options, on_loss)?.recovery
         } else if path.exists() {
             // An interrupted creation has no commits, and may have no WAL file yet.
             WalRecovery::Ignore
@@ -172,7 +172,7 @@ impl Rocks {
         }
         let db = recover(&directory, &options, WalRecovery::Strict)?;
         if directory.is_fresh() {
-            directory.complete()?;
+            directory.mark_complete()?;
         }
         let wal = match options.durability {
             Durability::Fsync => WalState::Synced,
@@ -203,7 +203,7 @@ impl Rocks {
     ) -> Result<Rocks, OpenError> {
         let directory = Directory::claim(dir, supported)?;
         directory.sync_logs()?;
-        let db = verify(&directory, &options, on_loss)?.db;
+        let db = verify_and_report_loss(&directory, &options, on_loss)?.db;
         let mut rocks = Rocks::start(db, directory, None, Durability::Fsync, Box::new(|_| ()))?;
         rocks.read_only = Some(reason);
         Ok(rocks)
@@ -230,7 +230,7 @@ impl Rocks {
         let committer =
             Committer::start(log, durability, on_event).map_err(|source| OpenError::Io {
                 doing: "start the commit thread for",
-                path: directory.database(),
+                path: directory.database_path(),
                 source,
             })?;
         Ok(Rocks {
@@ -276,7 +276,7 @@ impl Rocks {
         Box::new(self).close_with(&mut || ())
     }
 
-    fn finish(&mut self) -> Result<(), String> {
+    fn sync_and_close(&mut self) -> Result<(), String> {
         if self.failed || self.read_only.is_some() {
             let _ = self.committer.close();
             return Err("previous write failed".to_owned());
@@ -338,21 +338,24 @@ impl Rocks {
 
 impl Drop for Rocks {
     fn drop(&mut self) {
-        if let Err(reason) = self.finish() {
+        if let Err(reason) = self.sync_and_close() {
             tracing::warn!(%reason, "database closed after a failed write");
         }
     }
 }
 
 /// Checks an existing database, and lets the caller record any loss.
-fn verify(
+fn verify_and_report_loss(
     directory: &Directory,
     options: &RocksOptions,
     on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
 ) -> Result<Verified, OpenError> {
     let verified = integrity::verify(directory, options)?;
     if let Some(loss) = &verified.loss {
-        on_loss(loss).map_err(failed("record the data loss in", &directory.database()))?;
+        on_loss(loss).map_err(failed(
+            "record the data loss in",
+            &directory.database_path(),
+        ))?;
     }
     Ok(verified)
 }
@@ -365,9 +368,9 @@ fn recover(
     recovery: WalRecovery,
 ) -> Result<DB, OpenError> {
     DB::open_cf_descriptors(
-        &options::database(options, directory.is_fresh(), recovery),
-        directory.database(),
-        options::families(options),
+        &options::database_options(options, directory.is_fresh(), recovery),
+        directory.database_path(),
+        options::family_descriptors(options),
     )
     .map_err(|error| integrity::open_error(directory, error))
 }
@@ -389,7 +392,7 @@ fn lookup<'a>(
     let found = db.get_pinned_cf(column(db, family), key);
     let has_blob =
         matches!(&found, Ok(Some(value)) if value.len() as u64 >= options::BLOB_BYTES_MIN);
-    times.finish(&start, has_blob);
+    times.record_read(&start, has_blob);
     found
 }
 
@@ -417,7 +420,7 @@ fn seek<'a>(
     } else {
         rows.seek(range.from);
     }
-    times.finish(&start, false);
+    times.record_read(&start, false);
     rows
 }
 
@@ -445,7 +448,7 @@ impl Storage for Rocks {
         // RocksDB verifies checksums by default. It reports a key as absent only if it read every
         // file that could contain the key, or excluded the file by its filter.
         match lookup(&self.db, &self.times, family, key) {
-            Ok(value) => Ok(value.map(|value| self.reads.count(Bytes::copy_from_slice(&value)))),
+            Ok(value) => Ok(value.map(|value| self.reads.track(Bytes::copy_from_slice(&value)))),
             Err(error) => Err(read_error(family, key, error)),
         }
     }
@@ -526,7 +529,8 @@ impl Storage for Rocks {
                 return Ok(());
             }
         }
-        // The iterator stopped: either it reached the end, or a read failed.
+        // The iterator stops both at the end of the range and after a failed read, so check its
+        // status.
         stored
             .status()
             .map_err(|error| read_error(family, &last, error))?;
@@ -565,7 +569,8 @@ impl Storage for Rocks {
         };
         wanted.retain(|target| match target {
             PrefetchTarget::Row(row) => !is_cached(row),
-            // Ranges are not probed, because that would cost as much as reading them.
+            // Do not check whether a range is cached, because that would cost as much as reading
+            // it.
             PrefetchTarget::Range(_) => true,
             PrefetchTarget::Either(PrefetchSkipRule { row, suffices }, others) => {
                 !is_cached_and(row, &|value| {
@@ -619,7 +624,7 @@ impl Storage for Rocks {
     }
 
     fn count_as_read(&self, data: Bytes) -> Bytes {
-        self.reads.count(data)
+        self.reads.track(data)
     }
 
     fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError> {
@@ -680,7 +685,7 @@ impl Storage for Rocks {
         mut self: Box<Self>,
         before_release: &mut dyn FnMut(),
     ) -> Result<(), StorageError> {
-        self.finish()
+        self.sync_and_close()
             .map_err(|reason| StorageError::DiskFailed { reason })?;
         before_release();
         Ok(())

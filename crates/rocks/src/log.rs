@@ -147,8 +147,8 @@ impl Log for RocksLog {
     fn free_space(&mut self, disk: DiskSpace) {
         self.purge.advance(disk);
         let is_purging = self.purge.needs_blob_rewrite();
-        self.space.free(&self.db, disk, is_purging);
-        self.range_tombstones.compact(disk);
+        self.space.reclaim_space(&self.db, disk, is_purging);
+        self.range_tombstones.start_due_compactions(disk);
     }
 }
 

@@ -61,8 +61,8 @@ impl Default for RocksOptions {
 /// RocksDB's `format_version` for table files. Change it only with a new feature level.
 const TABLE_FORMAT: i32 = 7;
 
-/// Bits per key in the Bloom filters. Most reads before a write look for an absent key. With 10
-/// bits per key, 1 in 100 of these reads reaches the disk.
+/// Bits per key in the Bloom filters. Most reads that precede a write look for an absent key. With
+/// 10 bits per key, only 1 in 100 of these reads reaches the disk.
 const BLOOM_BITS: f64 = 10.0;
 
 /// Size of a memtable's Bloom filter as a fraction of the memtable. This makes about 150 bits per
@@ -74,12 +74,12 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const DELETIONS_WINDOW: usize = 512;
 const DELETIONS_SHARE: f64 = 0.5;
 
-/// The families with blob files.
+/// The column families that store large values in blob files.
 pub(crate) const BLOB_FAMILIES: [Family; 3] = [Family::Records, Family::Hints, Family::Snapshots];
 
-/// In those families, values of at least this many bytes are stored in blob files. A seek reads the
-/// next entry's data block even if that entry is out of range, so an inline 8 MiB value would make
-/// each seek read 8 MiB. Smaller values remain inline, because a blob costs a second read.
+/// In [`BLOB_FAMILIES`], values of at least this many bytes are stored in blob files. A seek reads
+/// the next entry's data block even if that entry is out of range, so an inline 8 MiB value would
+/// make each seek read 8 MiB. Smaller values remain inline, because a blob costs a second read.
 pub(crate) const BLOB_BYTES_MIN: u64 = 16 << 10;
 
 /// The minimum size of a block cache shard (RocksDB's default is 512 KiB). A value larger than its
@@ -93,13 +93,13 @@ pub(crate) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 /// The highest rate at which flushes and compactions write.
 const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
 
-/// The level-0 file count at which writes are throttled. They stop at 36, and RocksDB's default of
-/// 20 leaves too few steps in between.
+/// The level-0 file count at which RocksDB starts to throttle writes. Writes stop completely at 36
+/// files, and RocksDB's default threshold of 20 leaves too few throttling steps before that.
 const LEVEL0_SLOWDOWN_FILES: i32 = 12;
 
-/// The nice value of compaction threads. On busy cores, each gets about a quarter of a normal
-/// thread's CPU time. RocksDB's own choice, 19, leaves them 1.5 %, and level 0 then grows for as
-/// long as the load lasts.
+/// The nice value of compaction threads. On busy CPU cores, each such thread gets about a quarter
+/// of a normal thread's CPU time. RocksDB's own choice, 19, would leave it 1.5 %, and level 0 would
+/// then grow for as long as the load lasts.
 #[cfg(target_os = "linux")]
 const COMPACTION_NICENESS: i32 = 6;
 
@@ -126,16 +126,22 @@ pub(crate) enum WalRecovery {
     /// Rejects all damage, except for a short newest file. The MANIFEST tracks the synced files,
     /// and each file describes its predecessor.
     Strict,
-    /// Like `Strict`, but does not verify predecessors, and accepts a database without WAL files.
+    /// Like `Strict`, but does not verify each WAL file's predecessor, and accepts a database
+    /// without WAL files.
     Unchained,
-    /// Stops at the first damage, unless a family was flushed beyond it.
+    /// Replays the WAL up to the first damage. Fails if a column family was flushed beyond that
+    /// point.
     PointInTime,
     /// Accepts any damage to untracked files. Safe only if all families were flushed.
     Ignore,
 }
 
 /// Returns the database-wide RocksDB options.
-pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecovery) -> Options {
+pub(crate) fn database_options(
+    options: &RocksOptions,
+    create: bool,
+    recovery: WalRecovery,
+) -> Options {
     let is_chained = matches!(recovery, WalRecovery::Strict | WalRecovery::PointInTime);
     // `delayed_write_rate` applies from `LEVEL0_SLOWDOWN_FILES` on. RocksDB lowers it by a fifth
     // whenever the compaction debt grows. By default, it would be the rate limiter's full rate.
@@ -163,8 +169,9 @@ pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecove
     db.set_allow_concurrent_memtable_write(false);
 
     db.set_db_write_buffer_size(options.write_buffer_bytes);
-    // The log is replayed at about 100 MB per second before a node is ready. Without a limit, a
-    // family that is rarely written to would also keep old logs forever.
+    // Limit the WAL size, because a node replays the WAL at about 100 MB per second before it is
+    // ready. Without a limit, a rarely written column family would also retain old WAL files
+    // forever.
     db.set_max_total_wal_size(options.write_buffer_bytes as u64);
     db.set_max_open_files(i32::try_from(options.open_files_max.max(64)).unwrap_or(i32::MAX));
     // The additional background job is for flushes.
@@ -185,7 +192,8 @@ pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecove
     // The rate limiter spreads flushes and compactions over time. It tunes itself between a
     // twentieth of the maximum and the maximum. Its period of 10 ms keeps each burst short.
     db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, 10_000, 10);
-    // Otherwise dropping an iterator may free a memtable or delete files on the event loop.
+    // Without this option, dropping an iterator may free a memtable or delete files on the event
+    // loop.
     db.set_avoid_unnecessary_blocking_io(true);
 
     // RocksDB's own log is for its developers. It is kept small, without periodic statistics.
@@ -198,7 +206,7 @@ pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecove
 }
 
 /// Returns the descriptors of all column families, which share one block cache.
-pub(crate) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
+pub(crate) fn family_descriptors(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
     let shards = (options.block_cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
     let mut cache = LruCacheOptions::default();
     cache.set_capacity(options.block_cache_bytes);
@@ -289,7 +297,8 @@ fn family_descriptor(
     cf.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN_FILES);
     let file_bytes = options.file_bytes as u64;
     cf.set_target_file_size_base(file_bytes);
-    // RocksDB's default is 25 files, whatever their size.
+    // Limit the size of one compaction. RocksDB's default limit is 25 files, however large they
+    // are.
     cf.set_max_compaction_bytes((25 * file_bytes).min(COMPACTION_BYTES_MAX));
     // The first level is as large as level 0 when its compaction begins.
     cf.set_max_bytes_for_level_base(options.write_buffer_bytes as u64);

@@ -11,7 +11,8 @@ use quorate_storage::{Batch, CommitSeq, Family, OpKind, remove_range};
 /// The newest unwritten operation on each key.
 #[derive(Debug, Default)]
 pub(crate) struct Overlay {
-    /// The last commit that changed the key, and the new value: `None` if the key was deleted.
+    /// For each key, the last commit that changed it and its new value. The value is `None` if the
+    /// key was deleted.
     entries: [BTreeMap<Bytes, (CommitSeq, Option<Bytes>)>; Family::ALL.len()],
     /// Every unwritten operation in the order of sequence numbers. With it, the cost of
     /// `forget_up_to` depends on the number of operations that it drops, not on the size of the

@@ -27,7 +27,8 @@ use crate::space::has_space_to_compact;
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The backoff after a failed step doubles up to about an hour, because a step rewrites all data.
+/// How often the retry backoff may double, which caps it at about an hour. Retries are expensive,
+/// because a purge rewrites all data.
 const BACKOFF_DOUBLINGS_MAX: u32 = 12;
 
 /// The requested and completed purge positions, shared by the event loop and the committer.
@@ -57,7 +58,7 @@ pub(crate) struct PhysicalPurge {
     thread: Option<JoinHandle<Fallible<Vec<PathBuf>>>>,
     /// After the compactions: the files that may still contain deleted entries.
     old_files: Option<Vec<PathBuf>>,
-    /// The number of consecutive failures, and the remaining backoff in calls to `advance`.
+    /// The number of consecutive failures, which determines the retry backoff.
     failures: u32,
     pause_calls: u32,
 }
@@ -112,7 +113,8 @@ impl PhysicalPurge {
         }
     }
 
-    /// Starts the thread, if a purge was requested and the disk has room for its compactions.
+    /// Starts the compaction thread, if a purge was requested and the disk has room for the
+    /// compactions.
     fn start(&mut self, disk: DiskSpace) {
         self.goal = self.up_to.wanted.load(Ordering::SeqCst);
         if self.goal > self.up_to.done.load(Ordering::SeqCst)
@@ -157,11 +159,11 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
     Ok([logs, others, files::list(db.path(), "blob")?].concat())
 }
 
-/// Flushes all memtables. Returns the logs that are obsolete afterwards.
+/// Flushes all memtables. Returns the WAL files that are obsolete afterwards.
 fn flush(db: &DB) -> Fallible<Vec<PathBuf>> {
     let logs = files::list(db.path(), "log")?;
     flush_all(db)?;
-    // A column family keeps its old WAL file if another flush of it was in progress.
+    // A column family keeps its old WAL file if another flush of that family was in progress.
     if logs.iter().any(|log| is_wal_needed(db, log)) {
         return Err("old WAL file still in use".into());
     }

@@ -14,14 +14,14 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
 use crate::column;
 use crate::space::{has_space_to_compact, numeric_property};
 
-/// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
-/// share one compaction. Nodes make one call a second.
+/// The flush waits for this many calls of `start_due_compactions` after the last range delete, so
+/// that all ranges of a bucket share one compaction. A node makes one call per second.
 const DEBOUNCE_CALLS: u8 = 3;
-/// RocksDB may leave two full levels of deleted data, or 512 MiB. A family of up to four times this
-/// size gets a manual compaction.
+/// A column family whose tables take up to this size gets a manual compaction. This is four times
+/// the deleted data that RocksDB may leave behind: two full levels, or 512 MiB.
 const TABLE_BYTES_MAX: u64 = 2 << 30;
-/// A larger family is compacted manually if its blob files are this many times larger than its
-/// tables.
+/// A column family above `TABLE_BYTES_MAX` is still compacted manually if its blob files are this
+/// many times larger than its tables.
 const BLOB_RATIO_MIN: u64 = 8;
 
 /// Where a column family may have uncompacted range tombstones.
@@ -31,7 +31,7 @@ enum TombstoneLocation {
         calls_left: u8,
     },
     Files,
-    /// A compaction has already been started for them.
+    /// A compaction has already been started for all of the family's range tombstones.
     Nowhere,
 }
 
@@ -48,7 +48,7 @@ impl RangeTombstones {
     pub(crate) fn new(db: Arc<DB>) -> Self {
         RangeTombstones {
             db,
-            // The last process may have ended before its compaction.
+            // The previous process may have exited before it compacted its range tombstones.
             places: [TombstoneLocation::Files; Family::ALL.len()],
             thread: None,
         }
@@ -61,7 +61,7 @@ impl RangeTombstones {
     }
 
     /// Starts the flush and the compactions that are due, unless earlier ones are still running.
-    pub(crate) fn compact(&mut self, disk: DiskSpace) {
+    pub(crate) fn start_due_compactions(&mut self, disk: DiskSpace) {
         for location in &mut self.places {
             if let TombstoneLocation::Memtable { calls_left } = location {
                 *calls_left = calls_left.saturating_sub(1);

@@ -21,12 +21,13 @@ use rocksdb::perf::{PerfContext, PerfMetric};
 
 use crate::Counters;
 
-/// The hysteresis thresholds for the mean read latency. A block from the page cache takes about 10
-/// µs, and one from a local SSD about 100 µs.
+/// The disk counts as slow once the mean read latency exceeds this, and until it drops below
+/// `FAST_BELOW`. A block from the page cache takes about 10 µs, and one from a local SSD about 100
+/// µs.
 const SLOW_ABOVE: Duration = Duration::from_micros(64);
 const FAST_BELOW: Duration = Duration::from_micros(32);
 
-/// The inverse weight of each read in the moving average.
+/// The smoothing factor of the mean latency: each read has a weight of `1 / MEAN_READS`.
 const MEAN_READS: u64 = 256;
 
 /// Samples are capped at this value, because the thread may also have waited for a CPU.
@@ -83,7 +84,7 @@ impl ReadTimer {
     /// The time since the start, or zero if this thread has not blocked since.
     fn blocked_time(&self) -> Duration {
         let took = self.at.elapsed();
-        // A short read is not worth a second system call.
+        // A short read is not worth the system call that checks for context switches.
         let has_only_run = took < FAST_BELOW
             || (self.switches_before.is_some() && self.switches_before == voluntary_switches());
         if has_only_run { Duration::ZERO } else { took }
@@ -99,7 +100,7 @@ pub(crate) struct ReadLatencyTracker {
     is_slow: AtomicBool,
     /// The number of fast probes still required before the disk counts as recovered.
     probes_owed: AtomicU64,
-    /// When the last read has ended, in milliseconds since `origin`.
+    /// When the last read ended, in milliseconds since `origin`.
     last_read_ms: AtomicU64,
 }
 
@@ -117,7 +118,7 @@ impl ReadLatencyTracker {
 
     /// Records a completed lookup or seek. RocksDB does not report whether it read a blob file, so
     /// the caller does.
-    pub(crate) fn finish(&self, start: &ReadTimer, has_blob: bool) {
+    pub(crate) fn record_read(&self, start: &ReadTimer, has_blob: bool) {
         let reads = blocks_read().saturating_sub(start.blocks_before) + u64::from(has_blob);
         if reads > 0 {
             self.counters
@@ -264,7 +265,7 @@ mod tests {
             while start.at.elapsed() < time {}
             start.blocked_time()
         };
-        // A page fault may block, too.
+        // Try several times, because a page fault may block even a spinning thread.
         assert!((0..10).any(|_| spin().is_zero()));
 
         let start = ReadTimer::now();

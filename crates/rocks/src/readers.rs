@@ -28,8 +28,8 @@ const READERS_MAX: usize = 32;
 /// The maximum number of readers that run background tasks concurrently.
 const BACKGROUND_READERS_MAX: usize = 8;
 
-/// A background task stops after reading this many bytes, which suffices for any step of background
-/// work. Range reads have the same limit.
+/// A background task stops after reading this many bytes, which is as much as any background job
+/// needs at a time. Range reads have the same limit.
 const BACKGROUND_BYTES_MAX: usize = 4 << 20;
 
 /// A request task stops after reading the cache size divided by this number. If it read more, it
@@ -72,7 +72,7 @@ struct State {
     /// When each reader started its current read. `None` for an idle reader.
     busy_since: Vec<Option<Instant>>,
     threads: Vec<JoinHandle<()>>,
-    /// The number of sleeping readers that have not been signalled.
+    /// The number of idle reader threads that have not been signalled to wake up.
     sleeping: usize,
     probe: ProbeState,
     is_closing: bool,
@@ -100,7 +100,7 @@ impl State {
         }
     }
 
-    /// Dequeues the next read, and returns it with its task id.
+    /// Dequeues the next read, and returns it with the id of its task.
     fn take(&mut self) -> Option<(u64, PrefetchTarget)> {
         loop {
             let priority = self.next_priority()?;
@@ -124,7 +124,7 @@ impl State {
 
     /// Completes a read that returned `bytes` and referenced the rows in `more`. Returns the task
     /// if it is now finished.
-    fn finish(&mut self, id: u64, bytes: usize, more: Vec<Row>) -> Option<Task> {
+    fn finish_read(&mut self, id: u64, bytes: usize, more: Vec<Row>) -> Option<Task> {
         let task = self.tasks.get_mut(&id).expect("it has a read under way");
         let priority = task.priority;
         let was_queued = !task.rest.is_empty();
@@ -241,10 +241,12 @@ impl Shared {
             let bytes = self.read(index, wanted, &mut more);
             state = self.state();
             state.busy_since[index] = None;
-            if let Some(task) = state.finish(id, bytes, more) {
+            if let Some(task) = state.finish_read(id, bytes, more) {
                 drop(state);
                 if task.priority == Priority::Request {
-                    self.counters.read_wait_us.count_us(task.began.elapsed());
+                    self.counters
+                        .read_wait_us
+                        .record_duration(task.began.elapsed());
                 }
                 task.ticket.finish();
                 (self.on_prefetched)();
@@ -350,8 +352,8 @@ impl ReaderPool {
         let column = column(db, family);
         let options = &self.cache_only;
         match db.get_pinned_cf_opt(column, key, options) {
-            // RocksDB may also return an empty value for a row that it would have to read. Only
-            // the second probe tells them apart, but it copies the value.
+            // RocksDB may also return an empty value for a row that is not cached. A second lookup
+            // distinguishes this from a row that really is empty, but it copies the value.
             Ok(Some(value)) if value.is_empty() => {
                 let (_, found) = db.key_may_exist_cf_opt_value(column, key, options);
                 found.is_some() && check(Some(&value))
@@ -444,7 +446,7 @@ mod tests {
         let _background = [6, 100].map(|count| state.add(rows(count), Priority::Background));
         let _request = state.add(rows(2), Priority::Request);
         assert_eq!(take(&mut state, 100), [1, 3, 3, 1, 1, 1, 1, 1, 2, 2]);
-        assert!(state.finish(1, 0, Vec::new()).is_none());
+        assert!(state.finish_read(1, 0, Vec::new()).is_none());
         assert_eq!(take(&mut state, 100), [2]);
     }
 
@@ -453,7 +455,11 @@ mod tests {
         let mut state = State::default();
         let _ticket = state.add(rows(100), Priority::Request);
         assert_eq!(take(&mut state, 1), [1]);
-        assert!(state.finish(1, BACKGROUND_BYTES_MAX, Vec::new()).is_some());
+        assert!(
+            state
+                .finish_read(1, BACKGROUND_BYTES_MAX, Vec::new())
+                .is_some()
+        );
         assert!(state.take().is_none());
     }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 /// Smaller entries are not counted, because counting costs an allocation.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
 
-/// The number of bytes in use. Clones share it.
+/// The total size of the entries that were read and are still in use. Clones share one counter.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadMemoryTracker(Arc<AtomicUsize>);
 
@@ -27,8 +27,8 @@ impl ReadMemoryTracker {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Wraps `entry`, so that its size is accounted for until its last slice is dropped.
-    pub(crate) fn count(&self, entry: Bytes) -> Bytes {
+    /// Wraps `entry`, so that its size is counted until the last reference to its bytes is dropped.
+    pub(crate) fn track(&self, entry: Bytes) -> Bytes {
         if entry.len() < COUNTED_BYTES_MIN {
             return entry;
         }
@@ -59,9 +59,9 @@ mod tests {
     #[test]
     fn an_entry_counts_until_its_last_slice_is_dropped() {
         let memory = ReadMemoryTracker::default();
-        let small = memory.count(vec![1; COUNTED_BYTES_MIN - 1].into());
+        let small = memory.track(vec![1; COUNTED_BYTES_MIN - 1].into());
         assert_eq!((small.len(), memory.bytes()), (COUNTED_BYTES_MIN - 1, 0));
-        let large = memory.count(vec![2; 10_000].into());
+        let large = memory.track(vec![2; 10_000].into());
         let slice = large.slice(5..7);
         drop(large);
         assert_eq!((&slice[..], memory.bytes()), (&[2, 2][..], 10_000));

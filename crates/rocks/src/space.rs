@@ -20,11 +20,11 @@ const GARBAGE_PERCENT: u64 = 50;
 /// Replaces [`GARBAGE_PERCENT`] while the disk is nearly full.
 const GARBAGE_PERCENT_NEARLY_FULL: u64 = 10;
 
-/// The interval between memtable flushes, in calls (nodes make one per second). While the disk is
-/// nearly full, every call may flush. RocksDB flushes a full memtable regardless.
+/// The interval between memtable flushes, in calls of `reclaim_space` (one per second). While the
+/// disk is nearly full, every call may flush. RocksDB flushes a full memtable regardless.
 const CALLS_BETWEEN_FLUSHES: u32 = 60;
-/// The number of deletes that justifies flushing a memtable. They free at most 16 MiB of small
-/// values.
+/// The number of deletes that justifies flushing a memtable. This many deletes of small values free
+/// at most 16 MiB.
 const DELETES_MIN: u64 = 1_000;
 /// RocksDB compacts the files of level 0 when there are this many.
 const LEVEL_0_FILES: u64 = 4;
@@ -42,7 +42,7 @@ pub(crate) struct SpaceReclaimer {
 impl SpaceReclaimer {
     /// Starts any worthwhile flush, compaction or garbage collection in the background. While
     /// `is_purging`, all blob files are rewritten, oldest first.
-    pub(crate) fn free(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
+    pub(crate) fn reclaim_space(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
         let result = self
             .flush(db, disk)
             .and_then(|()| self.compact_early(db, disk.is_nearly_full))
@@ -205,8 +205,8 @@ mod tests {
     fn level_0_is_compacted_at_once_only_while_the_disk_is_nearly_full() {
         let dir = tempfile::tempdir().unwrap();
         let usual = RocksOptions::default();
-        let database = options::database(&usual, true, options::WalRecovery::Strict);
-        let families = options::families(&usual);
+        let database = options::database_options(&usual, true, options::WalRecovery::Strict);
+        let families = options::family_descriptors(&usual);
         let db = DB::open_cf_descriptors(&database, dir.path(), families).unwrap();
         let disk = |is_nearly_full| DiskSpace {
             free_bytes: 1 << 20,
@@ -215,11 +215,11 @@ mod tests {
         let mut space = SpaceReclaimer::default();
         assert_eq!(level_0_files_after_flush(&db), 1);
 
-        space.free(&db, disk(true), false);
+        space.reclaim_space(&db, disk(true), false);
         assert_eq!(level_0_files(&db), 0, "the file that was there before");
         assert_eq!(level_0_files_after_flush(&db), 0, "a later file");
 
-        space.free(&db, disk(false), false);
+        space.reclaim_space(&db, disk(false), false);
         assert_eq!(level_0_files_after_flush(&db), 1);
     }
 }

@@ -98,7 +98,8 @@ fn read_shebang(text: &[u8]) -> Result<(usize, bool), String> {
         for flag in flags.split_terminator(',') {
             match flag {
                 "no-writes" => may_write = false,
-                // These concern states and modes of Redis that Quorate does not have.
+                // Ignore these flags: they concern Redis states and modes that Quorate does not
+                // have.
                 "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
                 _ => return Err(format!("Unexpected flag in script shebang: {flag}")),
             }

@@ -77,12 +77,12 @@ impl Writer {
         self.0.len() - HEADER
     }
 
-    pub(crate) fn byte(&mut self, byte: u8) {
+    pub(crate) fn write_byte(&mut self, byte: u8) {
         self.0.put_u8(byte);
     }
 
     /// Writes a count or a length. Returns its offset, for [`Writer::set_count`].
-    pub(crate) fn count(&mut self, count: usize) -> usize {
+    pub(crate) fn write_count(&mut self, count: usize) -> usize {
         let offset = self.0.len();
         self.0.put_u32_le(0);
         self.set_count(offset, count);
@@ -94,47 +94,49 @@ impl Writer {
         self.0[offset..offset + 4].copy_from_slice(&count.to_le_bytes());
     }
 
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
-        self.count(bytes.len());
+    pub(crate) fn write_bytes(&mut self, bytes: &[u8]) {
+        self.write_count(bytes.len());
         self.0.put_slice(bytes);
     }
 
-    pub(crate) fn arguments(&mut self, arguments: &[Bytes]) {
-        self.count(arguments.len());
-        arguments.iter().for_each(|argument| self.bytes(argument));
+    pub(crate) fn write_arguments(&mut self, arguments: &[Bytes]) {
+        self.write_count(arguments.len());
+        arguments
+            .iter()
+            .for_each(|argument| self.write_bytes(argument));
     }
 
-    pub(crate) fn string(&mut self, tag: u8, bytes: &[u8]) {
-        self.byte(tag);
-        self.bytes(bytes);
+    pub(crate) fn write_string(&mut self, tag: u8, bytes: &[u8]) {
+        self.write_byte(tag);
+        self.write_bytes(bytes);
     }
 
-    pub(crate) fn reply(&mut self, reply: &Reply) {
+    pub(crate) fn write_reply(&mut self, reply: &Reply) {
         match reply {
-            Reply::Nil | Reply::NilArray => self.byte(tag::NIL),
-            Reply::Simple(text) => self.string(tag::SIMPLE, text.as_bytes()),
-            Reply::Error(error) => self.string(tag::ERROR, error.to_string().as_bytes()),
-            Reply::Bulk(bytes) => self.string(tag::BULK, bytes),
+            Reply::Nil | Reply::NilArray => self.write_byte(tag::NIL),
+            Reply::Simple(text) => self.write_string(tag::SIMPLE, text.as_bytes()),
+            Reply::Error(error) => self.write_string(tag::ERROR, error.to_string().as_bytes()),
+            Reply::Bulk(bytes) => self.write_string(tag::BULK, bytes),
             Reply::Bool(is_true) => self.0.put_slice(&[tag::BOOL, u8::from(*is_true)]),
             Reply::Int(number) => {
-                self.byte(tag::INT);
+                self.write_byte(tag::INT);
                 self.0.put_i64_le(*number);
             }
             Reply::Double(number) => {
-                self.byte(tag::DOUBLE);
+                self.write_byte(tag::DOUBLE);
                 self.0.put_f64_le(*number);
             }
-            Reply::Array(elements) => self.replies(tag::ARRAY, elements),
-            Reply::Map(elements) => self.replies(tag::MAP, elements),
-            Reply::Pairs(elements) => self.replies(tag::PAIRS, elements),
-            Reply::Set(elements) => self.replies(tag::SET, elements),
+            Reply::Array(elements) => self.write_replies(tag::ARRAY, elements),
+            Reply::Map(elements) => self.write_replies(tag::MAP, elements),
+            Reply::Pairs(elements) => self.write_replies(tag::PAIRS, elements),
+            Reply::Set(elements) => self.write_replies(tag::SET, elements),
         }
     }
 
-    fn replies(&mut self, tag: u8, elements: &[Reply]) {
-        self.byte(tag);
-        self.count(elements.len());
-        elements.iter().for_each(|reply| self.reply(reply));
+    fn write_replies(&mut self, tag: u8, elements: &[Reply]) {
+        self.write_byte(tag);
+        self.write_count(elements.len());
+        elements.iter().for_each(|reply| self.write_reply(reply));
     }
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
@@ -160,17 +162,17 @@ impl Reader {
         }
     }
 
-    pub(crate) fn byte(&mut self) -> Result<u8, Failure> {
+    pub(crate) fn read_byte(&mut self) -> Result<u8, Failure> {
         self.rest.try_get_u8().or(Err(Failure::Crashed))
     }
 
-    pub(crate) fn count(&mut self) -> Result<usize, Failure> {
+    pub(crate) fn read_count(&mut self) -> Result<usize, Failure> {
         let count = self.rest.try_get_u32_le().or(Err(Failure::Crashed))?;
         Ok(count as usize)
     }
 
-    pub(crate) fn bytes(&mut self) -> Result<Bytes, Failure> {
-        let len = self.count()?;
+    pub(crate) fn read_bytes(&mut self) -> Result<Bytes, Failure> {
+        let len = self.read_count()?;
         if len <= self.rest.len() {
             Ok(self.rest.split_to(len))
         } else {
@@ -179,12 +181,12 @@ impl Reader {
     }
 
     /// Reads a list. The element count is checked before any memory is allocated.
-    fn list<T>(
+    fn read_list<T>(
         &mut self,
         too_large: Failure,
         mut element: impl FnMut(&mut Reader) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
-        let count = self.count()?;
+        let count = self.read_count()?;
         self.elements_left = self.elements_left.checked_sub(count).ok_or(too_large)?;
         let mut elements = Vec::with_capacity(count);
         for _ in 0..count {
@@ -193,21 +195,23 @@ impl Reader {
         Ok(elements)
     }
 
-    pub(crate) fn arguments(&mut self) -> Result<Vec<Bytes>, Failure> {
-        self.list(Failure::CallTooLarge, Reader::bytes)
+    pub(crate) fn read_arguments(&mut self) -> Result<Vec<Bytes>, Failure> {
+        self.read_list(Failure::CallTooLarge, Reader::read_bytes)
     }
 
     /// Reads a string and replaces its line breaks, with which a script could forge further
     /// replies.
-    fn line(&mut self) -> Result<String, Failure> {
-        let bytes = self.bytes()?;
+    fn read_single_line(&mut self) -> Result<String, Failure> {
+        let bytes = self.read_bytes()?;
         let remaining = self.text_bytes_left.checked_sub(bytes.len());
         self.text_bytes_left = remaining.ok_or(Failure::ReplyTooLarge)?;
         Ok(String::from_utf8_lossy(&bytes).replace(['\r', '\n'], " "))
     }
 
     fn read_replies(&mut self, depth: usize) -> Result<Vec<Reply>, Failure> {
-        self.list(Failure::ReplyTooLarge, |reader| reader.reply(depth + 1))
+        self.read_list(Failure::ReplyTooLarge, |reader| {
+            reader.read_reply(depth + 1)
+        })
     }
 
     fn read_pairs(&mut self, depth: usize) -> Result<Vec<Reply>, Failure> {
@@ -218,16 +222,16 @@ impl Reader {
         Ok(replies)
     }
 
-    pub(crate) fn reply(&mut self, depth: usize) -> Result<Reply, Failure> {
+    pub(crate) fn read_reply(&mut self, depth: usize) -> Result<Reply, Failure> {
         if depth > DEPTH_MAX {
             return Err(Failure::ReplyTooLarge);
         }
-        Ok(match self.byte()? {
+        Ok(match self.read_byte()? {
             tag::NIL => Reply::Nil,
-            tag::SIMPLE => Reply::Simple(self.line()?),
-            tag::ERROR => Reply::Error(parse_error(self.line()?)),
-            tag::BULK => Reply::Bulk(self.bytes()?),
-            tag::BOOL => Reply::Bool(self.byte()? != 0),
+            tag::SIMPLE => Reply::Simple(self.read_single_line()?),
+            tag::ERROR => Reply::Error(parse_error(self.read_single_line()?)),
+            tag::BULK => Reply::Bulk(self.read_bytes()?),
+            tag::BOOL => Reply::Bool(self.read_byte()? != 0),
             tag::INT => Reply::Int(self.rest.try_get_i64_le().or(Err(Failure::Crashed))?),
             tag::DOUBLE => Reply::Double(self.rest.try_get_f64_le().or(Err(Failure::Crashed))?),
             tag::ARRAY => Reply::Array(self.read_replies(depth)?),
@@ -277,15 +281,17 @@ impl ChildMessage {
             elements_left: ELEMENTS_MAX,
             text_bytes_left: TEXT_BYTES_MAX,
         };
-        let message = match reader.byte()? {
+        let message = match reader.read_byte()? {
             kind::READY => ChildMessage::Ready,
-            kind::CALL => match reader.arguments()? {
+            kind::CALL => match reader.read_arguments()? {
                 argv if argv.is_empty() => return Err(Failure::Crashed),
                 argv => ChildMessage::Call(argv),
             },
-            kind::DONE => ChildMessage::Done(reader.reply(0)?),
-            kind::CANNOT_CONFINE => return Err(Failure::CannotConfine(reader.line()?)),
-            kind::DOES_NOT_COMPILE => return Err(Failure::DoesNotCompile(reader.line()?)),
+            kind::DONE => ChildMessage::Done(reader.read_reply(0)?),
+            kind::CANNOT_CONFINE => return Err(Failure::CannotConfine(reader.read_single_line()?)),
+            kind::DOES_NOT_COMPILE => {
+                return Err(Failure::DoesNotCompile(reader.read_single_line()?));
+            }
             kind::MEMORY => return Err(Failure::Memory),
             kind::CALL_TOO_LARGE => return Err(Failure::CallTooLarge),
             kind::REPLY_TOO_LARGE => return Err(Failure::ReplyTooLarge),

@@ -1,12 +1,12 @@
 //! The I/O driver of a node: a single-threaded event loop on `tokio`, with the sockets, clocks and
-//! files around the sans-I/O core.
+//! files around the sans-I/O node (the *core*).
 //!
 //! [`init()`] creates a cluster's files. [`NodeConfig`] reads the configuration of one node.
 //! [`RunningNode`] runs the node, and [`NodeGroup`] runs several in one process, to use all
 //! cores of a machine. [`DevCluster`] does all of this for a whole cluster in one process.
 //!
-//! One thread runs a node: the core (`quorate-node`), the QUIC endpoint and the HTTP listener.
-//! The storage's committer has a thread of its own. All events enter one queue: frames, HTTP
+//! One thread runs a node: the core (`quorate-node`), the QUIC endpoint and the HTTP listener. The
+//! storage engine's committer has a thread of its own. All events enter one queue: frames, HTTP
 //! requests, finished commits, and opened or closed connections. `driver` takes all waiting events,
 //! passes them to the core, and executes the core's outputs. The driver makes no decisions, because
 //! the simulator does not run this code.
@@ -55,10 +55,10 @@ pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;
 pub use setup::container::Container;
 pub use setup::enroll::{
-    EnrollOptions, NodeConfigBundle, enroll, enroll_machine, enrolled, enrolled_identity, issue,
-    issue_client,
+    EnrollOptions, NodeConfigBundle, enroll, enroll_machine, enrolled_identity, enrolled_nodes,
+    issue_client, issue_node_certificate,
 };
 pub use setup::files::{InitError, NodeFiles};
 pub use setup::founding::founding_evidence;
-pub use setup::init::{InitOptions, InitReport, init, init_at};
+pub use setup::init::{InitOptions, InitReport, init, init_with_nodes};
 pub use setup::members::Membership;

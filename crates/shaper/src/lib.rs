@@ -56,8 +56,8 @@ use pipe::Pipe;
 
 /// How long a thread waits for a packet before it checks for shutdown.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(50);
-/// Matches the nodes' socket buffer size, so that the shaper drops no burst that a node could
-/// absorb.
+/// The size of the shaper's socket buffers. It matches that of the nodes, so that the shaper drops
+/// no burst that a node could absorb.
 const SOCKET_BUFFER: usize = 4 << 20;
 /// The maximum number of delayed packets per socket. Further packets are lost, as in a router whose
 /// queue is full.
@@ -106,7 +106,7 @@ pub struct Node {
     pub listen_address: SocketAddr,
 }
 
-/// The sender and the receiver. Nodes are numbered from 1.
+/// The node numbers of a link's sender and receiver, counted from 1.
 type Pair = (u16, u16);
 
 #[derive(Debug, Default)]
@@ -321,8 +321,8 @@ struct Route {
 /// A delayed packet: its due time, its sequence number, its sender, and its bytes.
 type DelayedPacket = (Instant, u64, SocketAddr, Vec<u8>);
 
-/// Creates the routes between a client and a node, in both directions. The client's first packet
-/// arrived at the node's front.
+/// Creates the routes between a client and a node, in both directions, after the client's first
+/// packet has arrived at the node's public port.
 fn add_client(
     shared: &Arc<Shared>,
     client: SocketAddr,
@@ -354,8 +354,8 @@ fn add_client(
     })
 }
 
-/// Forwards the packets that arrive at one socket, until the network ends or no other thread uses
-/// the socket. `node` is set for the front of a node, where clients are accepted too.
+/// Forwards the packets that arrive at one socket, until the shaper stops or no other thread uses
+/// the socket. `node` is set if the socket is a node's public port, which also accepts clients.
 fn forward(
     shared: &Arc<Shared>,
     entry: &Arc<UdpSocket>,
@@ -363,7 +363,7 @@ fn forward(
     node: Option<(u16, SocketAddr)>,
     rng: &mut ChaCha8Rng,
 ) {
-    // The time of each client's last packet, and the time of the next check for silent clients.
+    // The time of each client's last packet, to find clients that have gone silent.
     let mut last_packet: BTreeMap<SocketAddr, Instant> = BTreeMap::new();
     let mut next_check = Instant::now() + SILENT_MAX;
     let mut buffer = vec![0; 1 << 16];
@@ -389,7 +389,8 @@ fn forward(
             last_packet.retain(|client, last| {
                 let is_silent = now - *last > SILENT_MAX;
                 if is_silent {
-                    // The thread that carries the client's responses notices this, and ends.
+                    // The thread that relays responses to this client notices the removal, and
+                    // exits.
                     routes.remove(client);
                     pipes.remove(client);
                     shared.remove_route(*client);

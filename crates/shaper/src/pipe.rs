@@ -13,7 +13,7 @@ const QUEUE_MAX: Duration = Duration::from_millis(200);
 pub(crate) struct Pipe {
     /// When the last packet leaves the queue.
     free_at: Instant,
-    /// When the last packet arrives.
+    /// When the last queued packet arrives at the receiver.
     last_due: Instant,
 }
 

@@ -1,11 +1,11 @@
-//! The fault model of a seed: kinds of faults, and their rates.
+//! The fault model of a simulation run: kinds of faults, and their rates.
 
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use crate::profile::Profile;
 
-/// The faults of one seed and their probabilities. On average, about half are disabled.
+/// The faults of one run and their probabilities. On average, about half are disabled.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultModel {
     /// Chance that a message is lost.
@@ -14,7 +14,7 @@ pub(crate) struct FaultModel {
     pub(crate) layouts_loss: f64,
     /// Chance that a merge is lost: a replicated write, a read repair or a hint.
     pub(crate) merge_loss: f64,
-    /// Chance that a merge takes up to [`LATE_MERGE_US_MAX`].
+    /// Chance that a merge request is delayed by up to [`LATE_MERGE_US_MAX`].
     pub(crate) late_merges: f64,
     /// Whether all hinted handoff messages are lost.
     pub(crate) blocks_handoff: bool,
@@ -32,19 +32,19 @@ pub(crate) struct FaultModel {
     pub(crate) slow_link_delay_us: u64,
     /// Maximum time that a cross-region merge is queued behind client requests, in microseconds.
     pub(crate) copy_queue_us_max: u64,
-    /// Chance that a message takes up to two seconds.
+    /// Chance that a message is delayed by up to two seconds.
     pub(crate) straggler: f64,
-    /// Maximum duration of an ordinary sync, in microseconds.
+    /// Maximum duration of an ordinary disk sync, in microseconds.
     pub(crate) sync_us_max: u64,
-    /// Chance that a sync takes up to a second.
+    /// Chance that a disk sync stalls for up to a second.
     pub(crate) sync_stall: f64,
-    /// The node with a gray failure, if the seed has one.
+    /// The node with a gray failure (slow messages or stalling disk syncs), if any.
     pub(crate) gray_node: Option<usize>,
     /// The node whose disk completes no further write.
     pub(crate) hanging_disk: Option<usize>,
     /// The node whose incoming messages are all delayed by [`SLOW_NODE_US`].
     pub(crate) slow_node: Option<usize>,
-    /// Chance that a sync fails. The node then acknowledges no more writes.
+    /// Chance that a disk sync fails. The node then acknowledges no more writes.
     pub(crate) sync_failure: f64,
     /// Maximum time that a request waits for disk reads, in microseconds.
     pub(crate) parked_us_max: u64,
@@ -70,7 +70,8 @@ pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;
 /// Maximum duration of a fault, in microseconds.
 pub(crate) const FAULT_US_MAX: u64 = 4_000_000;
 
-/// Maximum duration of a region pause, in microseconds. After 500 ms, a node counts as slow.
+/// Maximum duration of a region pause, in microseconds. It is below the 500 ms after which a node
+/// counts as slow.
 pub(crate) const REGION_PAUSE_US_MAX: u64 = 450_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -114,7 +115,7 @@ pub(crate) enum FaultKind {
 }
 
 impl FaultModel {
-    /// The faults of a healthy cluster: only latency.
+    /// Returns the fault model of a healthy cluster, which has only latency.
     pub(crate) fn none() -> Self {
         FaultModel {
             loss: 0.0,
@@ -151,12 +152,12 @@ impl FaultModel {
     /// Whether all replicas respond to reads promptly. Only merges may be lost or delayed.
     pub(crate) fn has_reliable_reads(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
-        let is_fast = self.late_ms() <= 25 && self.sync_us_max <= 5_000;
+        let is_fast = self.message_delay_ms_max() <= 25 && self.sync_us_max <= 5_000;
         self.kinds.is_empty() && chances == 0.0 && is_fast
     }
 
-    /// Returns the minimum latency to a node. If the seed has stragglers, every message to the gray
-    /// node is one.
+    /// Returns the minimum message latency to a node, in microseconds. If the run has stragglers
+    /// (delayed messages), every message to the node with the gray failure is a straggler.
     pub(crate) fn delay_us_min(&self, to: usize) -> u64 {
         if self.slow_node == Some(to) {
             return SLOW_NODE_US;
@@ -164,15 +165,15 @@ impl FaultModel {
         u64::from(self.gray_node == Some(to) && self.straggler > 0.0) * 600_000
     }
 
-    /// Returns a node's minimum sync duration. If the seed has sync stalls but no stragglers, every
-    /// sync of the gray node stalls.
+    /// Returns a node's minimum disk sync duration, in microseconds. If the run has sync stalls but
+    /// no delayed messages, every sync of the node with the gray failure stalls.
     pub(crate) fn sync_us_min(&self, node: usize) -> u64 {
         let stalls = self.straggler == 0.0 && self.sync_stall > 0.0;
         u64::from(self.gray_node == Some(node) && stalls) * 3_000_000
     }
 
     /// Maximum time until a message is handled, in milliseconds.
-    pub(crate) fn late_ms(&self) -> u64 {
+    pub(crate) fn message_delay_ms_max(&self) -> u64 {
         let straggler = if self.straggler > 0.0 { 2_000 } else { 0 };
         let pause = if self.kinds.contains(&FaultKind::Pause) {
             FAULT_US_MAX / 1_000
@@ -195,14 +196,15 @@ impl FaultModel {
         let mut faults = FaultModel::draw(&ordinary, rng);
         let kinds = &mut faults.kinds;
         if kinds.contains(&Rollback) || kinds.contains(&RecordLoss) {
-            // The first rollback only copies the disks, and these seeds are short, so add more.
+            // The first `Rollback` fault only copies the disks, and a later one restores a copy.
+            // Linearizable runs are short, so make this fault more likely, to get at least two.
             kinds.extend([Rollback; 3]);
         }
         if kinds.contains(&Corruption) {
             kinds.extend([Corruption; 3]);
         }
         kinds.retain(|fault| *fault != RecordLoss);
-        // Every seed has faults that move write ownership.
+        // Give every run some faults that move write ownership to another replica.
         for _ in 0..3 {
             kinds.push([Crash, CutLink, Partition, Pause][rng.random_range(0..4)]);
         }
@@ -210,8 +212,8 @@ impl FaultModel {
         faults
     }
 
-    /// Draws the faults of the profile `lifecycle`. Only its operator destroys data, because a key
-    /// may have a single copy.
+    /// Draws the faults of the `lifecycle` profile. They destroy no data, because a key may have a
+    /// single replica. The profile's operator injects data loss instead.
     fn draw_for_lifecycle(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
         let ordinary = Profile {
@@ -221,13 +223,13 @@ impl FaultModel {
         let mut faults = FaultModel::draw(&ordinary, rng);
         let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
         faults.kinds.retain(|kind| !losses.contains(kind));
-        // With a higher loss rate, the layout would rarely change.
+        // If more layout messages were lost, few layout changes would succeed.
         faults.layouts_loss /= 2.0;
         faults.region_delay_us = [1_000, 10_000, 60_000][rng.random_range(0..3)];
         faults
     }
 
-    /// Draws the faults of the profiles `collections` and `counters`, whose seeds are short.
+    /// Draws the faults of the `collections` and `counters` profiles, whose runs are short.
     fn draw_for_crdts(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         use FaultKind::{Corruption, RecordLoss, Rollback};
         let ordinary = Profile {
@@ -250,7 +252,7 @@ impl FaultModel {
         faults
     }
 
-    /// Draws the faults of a seed. One seed in ten has none, because some guarantees hold only in a
+    /// Draws the faults of a run. One run in ten has none, because some guarantees hold only in a
     /// healthy cluster.
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         if let Some(focus) = profile.focus {
@@ -277,8 +279,8 @@ impl FaultModel {
         if profile.home_moves {
             return FaultModel {
                 region_delay_us: [5_000, 20_000, 50_000][rng.random_range(0..3)],
-                // Otherwise a write would replicate to the other regions before any competing write
-                // starts.
+                // Without this queueing delay, a write would replicate to the other regions before
+                // any competing write starts.
                 copy_queue_us_max: 300_000,
                 ..FaultModel::none()
             };
@@ -317,7 +319,7 @@ impl FaultModel {
             }
         }
         // Each kind of data loss destroys one replica. Two kinds together could destroy all
-        // replicas, so a seed has at most one.
+        // replicas, so a run has at most one kind.
         let choices = if profile.losses { 4 } else { 6 };
         kinds.extend(match rng.random_range(0..choices) {
             0 => Some(FaultKind::Rollback),

@@ -12,7 +12,7 @@ pub(crate) const ISOLATED_NODE: usize = 0;
 /// retried.
 pub(crate) const ID_EXPIRY_US: u64 = quorate_crdt::REMEMBERED_MS * 1_000 + SKEW_US;
 
-/// The rare state that all seeds of a profile target.
+/// The rare state that every run of a directed profile tries to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetScenario {
     /// One replica loses a record that another one has not received yet (rule R3).

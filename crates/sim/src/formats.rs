@@ -11,7 +11,7 @@ const LEAF_BUCKET_AT: usize = 18;
 pub(crate) const DIGEST_BYTES: usize = size_of::<Digest>();
 
 /// Returns the storage key of the record that a Merkle leaf describes.
-pub(crate) fn record_row_of(leaf: &[u8]) -> Vec<u8> {
+pub(crate) fn record_key_for_leaf(leaf: &[u8]) -> Vec<u8> {
     [&leaf[..PARTITION_BYTES], &leaf[LEAF_BUCKET_AT..]].concat()
 }
 

@@ -97,8 +97,9 @@ pub struct Operation {
     /// The expiry update that accompanies a get. The get then returns the values whose expiry time
     /// was updated.
     pub expire: Option<ExpiryUpdate>,
-    /// The expiry window in microseconds, if the value may expire during the run. The value may be
-    /// absent from the first time on, and no node may return it after the second.
+    /// The earliest and the latest time at which the value expires, in microseconds. The value may
+    /// be absent after the earliest time, and no node may return it after the latest. `None` if it
+    /// cannot expire during the run.
     pub ends: Option<(u64, u64)>,
     /// The number of replicas that must acknowledge the write (`w`), and the number that must
     /// respond to the read (`r`).

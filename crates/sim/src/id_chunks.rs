@@ -1,5 +1,5 @@
-//! The totals and id chunks of counters (decision 65). This decoder is independent of the node's,
-//! so that the checkers do not share its bugs.
+//! Decodes the items of a counter: its running totals and its chunks of operation ids (decision
+//! 65). This decoder is independent of the node's, so that the checkers do not share its bugs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub(crate) type IdExpiries = BTreeMap<u64, u64>;
 impl CounterItem {
     /// # Panics
     /// If the format is unknown, so that no checker silently skips it.
-    pub(crate) fn of(item: &Sibling) -> Self {
+    pub(crate) fn from_sibling(item: &Sibling) -> Self {
         Self::decode(item).expect("an item of a counter or map")
     }
 
@@ -64,12 +64,13 @@ impl CounterItem {
     }
 }
 
-/// Returns the dots of all chunks except the newest one of each total.
+/// Returns the dots of the sealed id chunks: all chunks except the newest one of each running
+/// total.
 pub(crate) fn sealed_chunks(items: &[Sibling]) -> BTreeSet<Dot> {
     let mut newest = BTreeMap::new();
     items
         .iter()
-        .filter_map(|item| match CounterItem::of(item) {
+        .filter_map(|item| match CounterItem::from_sibling(item) {
             CounterItem::Chunk { total, .. } => newest.insert(total, item.range.dot),
             _ => None,
         })

@@ -75,16 +75,16 @@ pub use profile::{Mutant, Profile};
 pub use simulation::growth::{NodeLoad, Stage};
 use simulation::{Simulation, growth};
 
-/// Counter names for workloads that keep their own history.
+/// The event counter for requests sent by workloads that keep their own history.
 const REQUESTS_SENT: &str = "request sent";
 const REQUESTS_SUCCEEDED: &str = "request succeeded";
 
-/// The result of one seed.
+/// The result of one simulation run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The seed.
+    /// The random seed of the run.
     pub seed: u64,
-    /// The violations that were found. Empty if the seed passed.
+    /// The violations that were found. Empty if the run passed.
     pub violations: Vec<String>,
     /// The number of client operations.
     pub operations: u64,
@@ -101,7 +101,7 @@ pub struct Report {
     pub history: Vec<history::Operation>,
 }
 
-/// Runs one seed from beginning to end.
+/// Runs the simulation for one random seed, from beginning to end.
 #[must_use]
 pub fn run_seed(seed: u64, profile: &Profile) -> Report {
     Simulation::new(seed, profile).run()
@@ -110,25 +110,25 @@ pub fn run_seed(seed: u64, profile: &Profile) -> Report {
 /// Runs ninety nodes without faults. Returns how long they take to connect, to add ten nodes, and
 /// to converge, along with any violations.
 #[must_use]
-pub fn grow(seed: u64) -> (Vec<Stage>, Vec<String>) {
+pub fn measure_growth(seed: u64) -> (Vec<Stage>, Vec<String>) {
     let profile = Profile {
         faults: false,
         ..Profile::CROWD
     };
-    growth::grow(Simulation::new(seed, &profile))
+    growth::measure_growth(Simulation::new(seed, &profile))
 }
 
 /// Measures the steady-state load per node in a healthy cluster, first idle and then at two puts
 /// per node per second. Gossip and keep-alives are not simulated.
 #[must_use]
-pub fn steady_costs(nodes: usize) -> [NodeLoad; 2] {
+pub fn measure_steady_load(nodes: usize) -> [NodeLoad; 2] {
     let profile = Profile {
         default_limits: true,
         nodes: (nodes, nodes),
         partitions: (10 * nodes).next_power_of_two().clamp(256, 4_096) as u16,
         ..Profile::CALM
     };
-    growth::steady_costs(Simulation::new(0, &profile))
+    growth::measure_steady_load(Simulation::new(0, &profile))
 }
 
 fn run_without_logging(seed: u64, profile: &Profile) -> Report {

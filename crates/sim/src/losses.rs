@@ -26,7 +26,7 @@ pub struct DataLossEvent {
 ///
 /// No guarantee is waived for writes that began after the loss: repairing a record must not lose
 /// them.
-pub fn excuse(history: &mut [Operation], losses: &[DataLossEvent], silent: bool) {
+pub fn waive_lost_writes(history: &mut [Operation], losses: &[DataLossEvent], silent: bool) {
     let disk_losses = || losses.iter().filter(|loss| loss.key.is_none());
     let last = disk_losses().map(|loss| loss.at).max();
     let first = disk_losses().map(|loss| loss.at).min();

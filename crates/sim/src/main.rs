@@ -153,7 +153,8 @@ fn main() -> ExitCode {
             .error(ErrorKind::ArgumentConflict, message)
             .exit();
     }
-    // The span that adds the virtual time to each line has level `ERROR`, hence this default.
+    // The span that adds the virtual time to each log line has level `ERROR`, so enable at least
+    // that level.
     let default_level = args.log.default_level().unwrap_or(LevelFilter::ERROR);
     let log_lines = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)

@@ -20,7 +20,7 @@ struct ConnectionState {
     epoch: u64,
     /// The time until which the transport probes the connection, even if the peer is idle.
     probed_until: u64,
-    /// The latest request, whose response ends the probing.
+    /// The latest request to the peer. Its response ends the probing of the connection.
     awaited: Option<RequestId>,
 }
 

@@ -1,4 +1,5 @@
-//! Independent random streams, so that adding a workload or a fault does not change other seeds.
+//! Independent random streams, so that adding a workload or a fault does not change the runs that
+//! do not use it.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,7 +7,7 @@ use std::rc::Rc;
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-/// One of the random streams of a seed.
+/// Returns the independent random stream with this number, derived from `seed`.
 pub(crate) fn stream(seed: u64, number: u64) -> ChaCha12Rng {
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
     rng.set_stream(number);

@@ -1,5 +1,6 @@
-//! The rows of a stored record: either one row, or a head and a snapshot (decision 63). This codec
-//! is independent of the node's, so that the checkers do not share its bugs.
+//! The rows of a stored record: one row for a small record, or a head row and a snapshot row for a
+//! large one (decision 63). This codec is independent of the node's, so that the checkers do not
+//! share its bugs.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_causal::{Digest, Reader, Record, put_varint};
@@ -10,7 +11,7 @@ use crate::formats::PARTITION_BYTES;
 
 const HEAD_FORMAT: u8 = 0x40;
 
-/// The row of a large record in [`Family::Records`].
+/// A large record's head row in [`Family::Records`], which holds the changes since its snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct Head {
     /// The snapshot's checksum, which also prefixes the snapshot row.
@@ -24,7 +25,7 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    /// Decodes a stored row. Returns `None` if it is not a head.
+    /// Decodes a stored row. Returns `None` if it is not the head row of a large record.
     pub(crate) fn decode(stored: &Bytes) -> Option<Head> {
         let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
         let (digest, rest) = rest.split_first_chunk()?;
@@ -39,7 +40,7 @@ impl Head {
         })
     }
 
-    /// Reads the head with this storage key without side effects, including unsynced commits.
+    /// Reads the head row with this storage key without side effects, including unsynced commits.
     pub(crate) fn peek(disk: &MemoryDisk, row: &[u8]) -> Option<Head> {
         Head::decode(&disk.peek(Family::Records, row)?)
     }
@@ -56,7 +57,7 @@ impl Head {
         out.freeze()
     }
 
-    /// Returns the full record, or `None` if the snapshot does not belong to this head.
+    /// Returns the full record, or `None` if the snapshot does not belong to this head row.
     pub(crate) fn merged_with(&self, snapshot: &Bytes) -> Option<Record> {
         let encoded = snapshot.slice_ref(snapshot.strip_prefix(&self.checksum)?);
         let mut record = Record::decode(&encoded).ok()?;
@@ -70,11 +71,12 @@ pub(crate) fn entry_count(record: &Record) -> u64 {
     (record.live().len() + record.tombstones().interval_count()) as u64
 }
 
-/// Assembles a record from its row in each family. `None` if a row is missing or does not match.
+/// Assembles a record from its row in each column family. Returns `None` if a row is missing or the
+/// rows do not match.
 ///
 /// # Panics
 /// If the format is unknown, so that no checker silently skips it.
-pub(crate) fn assemble(row_in: impl Fn(Family) -> Option<Bytes>) -> Option<Record> {
+pub(crate) fn assemble_record(row_in: impl Fn(Family) -> Option<Bytes>) -> Option<Record> {
     let stored = row_in(Family::Records)?;
     match Head::decode(&stored) {
         Some(head) => head.merged_with(&row_in(Family::Snapshots)?),
@@ -84,10 +86,10 @@ pub(crate) fn assemble(row_in: impl Fn(Family) -> Option<Bytes>) -> Option<Recor
 
 /// Reads the record with this storage key without side effects. `None` if it is absent or damaged.
 pub(crate) fn peek_record(disk: &MemoryDisk, row: &[u8]) -> Option<Record> {
-    assemble(|family| disk.peek(family, row))
+    assemble_record(|family| disk.peek(family, row))
 }
 
 /// Extracts the client's key from a record's storage key, after the partition and bucket id.
-pub(crate) fn key_of(row: &[u8]) -> String {
+pub(crate) fn client_key(row: &[u8]) -> String {
     String::from_utf8_lossy(&row[PARTITION_BYTES + 16..]).into_owned()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::history::{Kind, Operation};
 
 /// The number of consecutive rejections that a client tolerates before it starts a new session,
-/// since nodes may have lost what the old one had seen.
+/// because the nodes may have lost data that the old session had seen.
 const REJECTED_MAX: u32 = 5;
 
 /// A client's session. `T` is the type of the session state that nodes send.
@@ -61,7 +61,7 @@ impl<T: Clone> Session<T> {
     }
 
     /// Counts a rejection, and starts a new session after too many consecutive ones.
-    pub fn was_rejected(&mut self) {
+    pub fn record_rejection(&mut self) {
         self.rejected += 1;
         if self.rejected > REJECTED_MAX {
             *self = Session::new(self.number + 1);
@@ -76,7 +76,7 @@ impl<T: Clone> Session<T> {
 
     /// Stores the session state as [`Session::observe`] does, and updates the values that the next
     /// put replaces. `found` holds the values that the response to a put returned, if any.
-    pub fn took(&mut self, op: &Operation, token: T, found: Option<&[u64]>) {
+    pub fn record_response(&mut self, op: &Operation, token: T, found: Option<&[u64]>) {
         let survives = |value: &u64| !op.seen.as_ref().is_some_and(|seen| seen.contains(value));
         let mut values = match &op.kind {
             Kind::Get(returned) => Some(returned.clone()),

@@ -12,7 +12,7 @@ const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 pub(crate) const HOME: &str = REGIONS[0];
 
 /// Returns a node's region, assigned round-robin.
-pub(crate) fn region_of(node: usize, regions: usize) -> &'static str {
+pub(crate) fn node_region(node: usize, regions: usize) -> &'static str {
     match regions {
         1 => "here",
         _ => REGIONS[node % regions],
@@ -42,7 +42,7 @@ pub(crate) fn node_spec(i: usize, weight: u32, regions: usize, machines: usize) 
     NodeSpec {
         id: NodeId(i as u64),
         name: format!("node-{i}"),
-        region: region_of(i, regions).to_owned(),
+        region: node_region(i, regions).to_owned(),
         zone: format!("zone-{first}"),
         weight,
         quic: format!("node-{i}:1"),

@@ -2,9 +2,10 @@
 //!
 //! The rules are those of [`oracle`](crate::oracle), applied to values that consist of parts:
 //!
-//! - A write *adds* a name to an object: an element to a set, a text to a register, or an increment
-//!   to a counter. Increments are positive or negative powers of four, so a sum reveals which
-//!   increments it contains, and how often.
+//! - A write *adds* an item to an object: an element to a set, a text to a register, or an
+//!   increment to a counter. The checker identifies each item by a string, its *name*. Increments
+//!   are positive or negative powers of four, so a sum reveals which increments it contains, and
+//!   how often.
 //! - The name that an acknowledged write added is present, unless a removal may have removed it. A
 //!   removal with the context of a read removes only the names that the read returned. Without a
 //!   context, it removes everything that a read quorum has.
@@ -27,7 +28,8 @@ use quorate_protocol::BucketKind;
 use crate::clients::SKEW_US;
 use crate::history::Outcome;
 
-/// The names in an object, and how often each occurs.
+/// The items of a CRDT object (set elements, register texts or counter increments) by name, with
+/// how often each occurs.
 pub type Names = BTreeMap<String, u32>;
 
 /// The result of reading a key, with its start and end time.
@@ -42,19 +44,21 @@ pub struct Snapshot {
     /// The read's session number, if any. A read in a session is guaranteed to observe all earlier
     /// operations of that session.
     pub session: Option<usize>,
-    /// The names in each object. An object is identified by its key and field path.
+    /// The items that the read returned, by object. An object is identified by its key and field
+    /// path.
     pub shown: BTreeMap<String, Names>,
 }
 
 /// The effect of an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Adds a name.
+    /// Adds the item with this name: a set element, a register text or a counter increment.
     Add(String),
-    /// Removes one name, or all names in this object and its nested objects. Given a read, removes
-    /// only what that read returned, and otherwise everything that a read quorum has.
+    /// Removes the named item, or all items of the object and its nested objects. If a read
+    /// supplied the context, removes only what that read returned, and otherwise everything that a
+    /// read quorum has.
     Remove(Option<String>, Option<Rc<Snapshot>>),
-    /// Reads the contents.
+    /// Reads the key, with this result.
     Read(Rc<Snapshot>),
 }
 
@@ -118,12 +122,12 @@ pub(crate) const KINDS: [BucketKind; 5] = [
     BucketKind::Map,
 ];
 
-/// Collects the names in a value into `into`, by object.
-pub fn flatten(object: &str, value: &Value, into: &mut BTreeMap<String, Names>) {
+/// Collects the items of a CRDT value and of its nested fields into `into`, by object.
+pub fn collect_items(object: &str, value: &Value, into: &mut BTreeMap<String, Names>) {
     let names = match value {
         Value::Map(fields) => {
             for (field, value) in fields {
-                flatten(&format!("{object}/{field}"), value, into);
+                collect_items(&format!("{object}/{field}"), value, into);
             }
             return;
         }
@@ -160,7 +164,7 @@ fn latest_effect_time(event: &CrdtEvent) -> u64 {
     }
 }
 
-/// Facts about a seed that influence which write wins.
+/// The conditions of a run that influence which write wins in a last-writer-wins object.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timing {
     /// The number of nodes whose clocks jumped. A single such node detects the jump and stops
@@ -233,7 +237,7 @@ pub fn check_history(
                     ));
                 }
                 let is_resent = || {
-                    let mut all = events.iter().filter(|e| adds(e, object, name));
+                    let mut all = events.iter().filter(|e| adds_item(e, object, name));
                     all.any(|e| e.attempts > 1)
                 };
                 if *count > 1 && !(jumped && is_resent()) {
@@ -276,8 +280,8 @@ pub fn root_key(object: &str) -> &str {
     object.split('/').next().unwrap_or(object)
 }
 
-/// Whether an operation adds this name to this object.
-fn adds(event: &CrdtEvent, object: &str, name: &str) -> bool {
+/// Whether an operation adds the item `name` to this object.
+fn adds_item(event: &CrdtEvent, object: &str, name: &str) -> bool {
     event.object == object && matches!(&event.effect, Effect::Add(added) if added == name)
 }
 
@@ -285,7 +289,7 @@ fn adds(event: &CrdtEvent, object: &str, name: &str) -> bool {
 struct ReadChecker<'a> {
     events: &'a [CrdtEvent],
     object: &'a str,
-    /// The read's name in violation messages.
+    /// How violation messages refer to the read.
     whose: &'a str,
     seen: &'a Snapshot,
     /// Whether the clock of any node had jumped.
@@ -293,8 +297,8 @@ struct ReadChecker<'a> {
 }
 
 impl ReadChecker<'_> {
-    /// Returns the removals that may have removed `name`, or any name if it is `None`. Each comes
-    /// with the read that supplied its context.
+    /// Returns the removals that may have removed the item `name`, or any item if it is `None`.
+    /// Each comes with the read that supplied its context.
     fn removals<'e>(
         &'e self,
         name: Option<&'e str>,
@@ -316,8 +320,8 @@ impl ReadChecker<'_> {
         self.seen.strict || (self.seen.session.is_some() && self.seen.session == other.session)
     }
 
-    /// Whether a read returned this name in the object.
-    fn shows(&self, seen: &Snapshot, name: &str) -> bool {
+    /// Whether the read `seen` returned the item `name` in the object being checked.
+    fn read_contains(&self, seen: &Snapshot, name: &str) -> bool {
         let shown = seen.shown.get(self.object);
         shown.is_some_and(|names| names.contains_key(name))
     }
@@ -331,13 +335,13 @@ impl ReadChecker<'_> {
         name: &str,
     ) -> bool {
         match seen {
-            Some(seen) => self.shows(seen, name) && added.start <= seen.end,
+            Some(seen) => self.read_contains(seen, name) && added.start <= seen.end,
             None => added.start <= latest_effect_time(removal),
         }
     }
 
     /// Whether a removal definitely removed what another operation added. `is_only` is true if no
-    /// other operation added the same name.
+    /// other operation added the same item.
     fn definitely_removes(
         &self,
         removal: &CrdtEvent,
@@ -350,20 +354,22 @@ impl ReadChecker<'_> {
             strict && !added.fragile && added.outcome == Outcome::Ok && added.end < start
         };
         let saw = match seen {
-            Some(seen) => self.shows(seen, name) && (is_only || before(seen.start, seen.strict)),
+            Some(seen) => {
+                self.read_contains(seen, name) && (is_only || before(seen.start, seen.strict))
+            }
             None => before(removal.start, removal.strict),
         };
         saw && removal.outcome == Outcome::Ok && !removal.fragile
     }
 
-    /// Checks that the history permits the presence or absence of `name` in this read.
+    /// Checks that the history permits the presence or absence of the item `name` in this read.
     fn check_name(&self, name: &str, is_present: bool, violations: &mut Vec<String>) {
         let object = self.object;
         let whose = self.whose;
         let all: Vec<&CrdtEvent> = self
             .events
             .iter()
-            .filter(|e| adds(e, object, name))
+            .filter(|e| adds_item(e, object, name))
             .filter(|e| e.outcome != Outcome::Fail && e.start <= self.seen.end)
             .collect();
         if !is_present {
@@ -474,7 +480,7 @@ impl ReadChecker<'_> {
                 }
             }
             [text] => {
-                let Some(own) = writes().find(|e| adds(e, object, text)) else {
+                let Some(own) = writes().find(|e| adds_item(e, object, text)) else {
                     return violations.push(format!(
                         "{object}, {whose}: {text} is there, but its write was rejected"
                     ));
@@ -543,61 +549,61 @@ mod tests {
         event(id, Effect::Add(name.to_owned()), times)
     }
 
-    fn seen(names: &[(&str, u32)], times: Range<u64>) -> Rc<Snapshot> {
+    fn strict_read(names: &[(&str, u32)], times: Range<u64>) -> Rc<Snapshot> {
         Rc::new(Snapshot {
             start: times.start,
             end: times.end,
             strict: true,
             session: None,
-            shown: shown(names),
+            shown: set_contents(names),
         })
     }
 
-    fn shown(names: &[(&str, u32)]) -> BTreeMap<String, Names> {
+    fn set_contents(names: &[(&str, u32)]) -> BTreeMap<String, Names> {
         let names = names.iter().map(|(n, count)| ((*n).to_owned(), *count));
         [("set-0".to_owned(), names.collect())].into()
     }
 
-    fn violations_of(events: &[CrdtEvent], at_rest: &[(&str, u32)]) -> Vec<String> {
-        check_history(events, &shown(at_rest), Timing::default())
+    fn find_violations(events: &[CrdtEvent], at_rest: &[(&str, u32)]) -> Vec<String> {
+        check_history(events, &set_contents(at_rest), Timing::default())
     }
 
     #[test]
     fn an_added_element_appears_once_unless_removed() {
         let one = [add(0, "a", 0..1)];
-        assert_eq!(violations_of(&one, &[("a", 1)]), Vec::<String>::new());
-        assert!(violations_of(&one, &[])[0].contains("nobody removed"));
-        assert!(violations_of(&one, &[("a", 2)])[0].contains("counts 2 times"));
-        assert!(violations_of(&one, &[("a", 1), ("b", 1)])[0].contains("nobody added"));
+        assert_eq!(find_violations(&one, &[("a", 1)]), Vec::<String>::new());
+        assert!(find_violations(&one, &[])[0].contains("nobody removed"));
+        assert!(find_violations(&one, &[("a", 2)])[0].contains("counts 2 times"));
+        assert!(find_violations(&one, &[("a", 1), ("b", 1)])[0].contains("nobody added"));
         let remove = |seen| event(1, Effect::Remove(Some("a".to_owned()), seen), 4..5);
-        let read = seen(&[("a", 1)], 2..3);
+        let read = strict_read(&[("a", 1)], 2..3);
         let both = [add(0, "a", 0..1), remove(Some(read.clone()))];
-        assert_eq!(violations_of(&both, &[]), Vec::<String>::new());
-        assert!(violations_of(&both, &[("a", 1)])[0].contains("was removed"));
+        assert_eq!(find_violations(&both, &[]), Vec::<String>::new());
+        assert!(find_violations(&both, &[("a", 1)])[0].contains("was removed"));
         // Another client re-adds the element concurrently with the removal.
         let again = [both[0].clone(), both[1].clone(), add(2, "a", 4..6)];
-        assert_eq!(violations_of(&again, &[("a", 1)]), Vec::<String>::new());
-        assert!(violations_of(&again, &[])[0].contains("operation 2 added"));
+        assert_eq!(find_violations(&again, &[("a", 1)]), Vec::<String>::new());
+        assert!(find_violations(&again, &[])[0].contains("operation 2 added"));
         let blind = [add(0, "a", 0..1), remove(None)];
-        assert_eq!(violations_of(&blind, &[]), Vec::<String>::new());
-        assert!(!violations_of(&blind, &[("a", 1)]).is_empty());
+        assert_eq!(find_violations(&blind, &[]), Vec::<String>::new());
+        assert!(!find_violations(&blind, &[("a", 1)]).is_empty());
         let mut unknown = blind.clone();
         unknown[1].outcome = Outcome::Unknown;
-        assert_eq!(violations_of(&unknown, &[("a", 1)]), Vec::<String>::new());
-        assert_eq!(violations_of(&unknown, &[]), Vec::<String>::new());
+        assert_eq!(find_violations(&unknown, &[("a", 1)]), Vec::<String>::new());
+        assert_eq!(find_violations(&unknown, &[]), Vec::<String>::new());
     }
 
     #[test]
     fn a_read_shows_all_earlier_elements() {
-        let read = |names: &[(&str, u32)]| event(1, Effect::Read(seen(names, 2..3)), 2..3);
+        let read = |names: &[(&str, u32)]| event(1, Effect::Read(strict_read(names, 2..3)), 2..3);
         let with = |names: &[(&str, u32)]| [add(0, "a", 0..1), add(2, "b", 4..5), read(names)];
         let rest = [("a", 1), ("b", 1)];
         assert_eq!(
-            violations_of(&with(&[("a", 1)]), &rest),
+            find_violations(&with(&[("a", 1)]), &rest),
             Vec::<String>::new()
         );
-        assert!(violations_of(&with(&[]), &rest)[0].contains("read 1: a is missing"));
-        assert!(violations_of(&with(&rest), &rest)[0].contains("read 1: b is there"));
+        assert!(find_violations(&with(&[]), &rest)[0].contains("read 1: a is missing"));
+        assert!(find_violations(&with(&rest), &rest)[0].contains("read 1: b is there"));
     }
 
     #[test]
@@ -606,27 +612,27 @@ mod tests {
             object: "lww-0".to_owned(),
             ..add(id, &format!("w{id}"), times)
         };
-        let shown = |text: &str| [("lww-0".to_owned(), [(text.to_owned(), 1)].into())].into();
+        let register = |text: &str| [("lww-0".to_owned(), [(text.to_owned(), 1)].into())].into();
         let late = 10 * SKEW_US;
         let mut timing = Timing::default();
         let mut both = [write(0, 0..1), write(1, late..late + 1)];
         assert_eq!(
-            check_history(&both, &shown("w1"), timing),
+            check_history(&both, &register("w1"), timing),
             Vec::<String>::new()
         );
-        assert!(check_history(&both, &shown("w0"), timing)[0].contains("wrote later"));
+        assert!(check_history(&both, &register("w0"), timing)[0].contains("wrote later"));
         assert!(check_history(&both, &BTreeMap::new(), timing)[0].contains("no value is there"));
         // A write of unknown outcome may arrive late, and gets its timestamp when it arrives.
         both[0].outcome = Outcome::Unknown;
-        assert!(check_history(&both, &shown("w0"), timing)[0].contains("wrote later"));
+        assert!(check_history(&both, &register("w0"), timing)[0].contains("wrote later"));
         timing.late_us = late;
         assert_eq!(
-            check_history(&both, &shown("w0"), timing),
+            check_history(&both, &register("w0"), timing),
             Vec::<String>::new()
         );
         let near = [write(0, 0..1), write(1, 2..3)];
         assert_eq!(
-            check_history(&near, &shown("w0"), timing),
+            check_history(&near, &register("w0"), timing),
             Vec::<String>::new()
         );
     }

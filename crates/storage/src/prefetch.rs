@@ -1,5 +1,5 @@
-//! Prefetch: reading rows ahead on other threads, so that they are in memory when the core reads
-//! them.
+//! Prefetch: reading rows ahead on other threads, so that they are in memory when the sans-I/O node
+//! reads them.
 //!
 //! *Invariant:* prefetch is only advisory. It returns no data and reports no errors. The caller
 //! then reads the rows as usual, and sees their current state.
@@ -14,11 +14,11 @@ use crate::{Family, RowRange};
 /// A row: its family and its key.
 pub type Row = (Family, Vec<u8>);
 
-/// The first byte of a *head*: a row of [`Family::Records`] that continues under the same key in
-/// [`Family::Snapshots`].
+/// The first byte of a large record's *head row*: a row of [`Family::Records`] that holds the
+/// changes since the snapshot under the same key in [`Family::Snapshots`].
 pub const HEAD_FORMAT: u8 = 0x40;
 
-/// Returns the matching snapshot row, if the given row is a head.
+/// Returns the matching snapshot row, if the given row is a large record's head row.
 pub fn snapshot_row(family: Family, key: &[u8], value: &[u8]) -> Option<Row> {
     let is_head = family == Family::Records && value.first() == Some(&HEAD_FORMAT);
     is_head.then(|| (Family::Snapshots, key.to_vec()))
@@ -75,7 +75,7 @@ pub struct PrefetchRange {
 }
 
 impl PrefetchRange {
-    /// The bounds of the range, and its guide.
+    /// Returns the bounds of the range, and the callback that decides when to stop reading.
     pub fn split(&mut self) -> (RowRange<'_>, &mut Guide) {
         let range = RowRange {
             from: &self.from,

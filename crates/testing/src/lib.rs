@@ -36,7 +36,7 @@ use tokio::sync::oneshot;
 
 use nodes::{ClusterDriver, Command};
 
-/// Few partitions make startup and anti-entropy fast.
+/// The number of partitions. It is small, to make startup and anti-entropy fast.
 const PARTITIONS: u16 = 16;
 
 /// A cluster that runs in its own thread until it is dropped.

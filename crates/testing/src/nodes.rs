@@ -48,13 +48,13 @@ impl NodeSlot {
         };
         for output in &*outputs {
             if let Output::Changed(bucket, key) = output {
-                self.backlogs.changed(now, bucket, key.clone());
+                self.backlogs.record_change(now, bucket, key.clone());
             }
         }
         let version = node.described_layout().version();
         let responses = self
             .backlogs
-            .responses(now, version, |b| node.generation_of(b));
+            .take_responses(now, version, |b| node.generation_of(b));
         outputs.extend(
             responses
                 .into_iter()

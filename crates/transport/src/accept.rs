@@ -9,7 +9,7 @@ use quinn::{ConnectionError, Incoming, ReadError, ReadExactError, TransportError
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::connection::{Connection, HandshakeOutput, canonical, code};
+use crate::connection::{Connection, HandshakeOutput, canonical_address, code};
 use crate::dial::describe_accept_error;
 use crate::endpoint::Shared;
 use crate::frame;
@@ -19,13 +19,12 @@ use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::revocation::RevocationChecker;
 use crate::tuning::TransportSettings;
 
-/// Maximum number of established connections queued for [`Acceptor::accept`]. Beyond this,
-/// connections keep holding their handshake slots. Once those are all taken too, new peers are
-/// rejected.
+/// Maximum number of established connections queued for [`Acceptor::accept`]. Further connections
+/// keep holding their handshake slots, and once all slots are taken, new peers are rejected.
 const READY_MAX: usize = 64;
 
 /// Yields the connections that peers open. After it is dropped, the endpoint rejects new
-/// connections at once, and existing ones continue. This is the first step of a shutdown.
+/// connections at once, and existing ones continue. A graceful shutdown starts by dropping it.
 pub struct Acceptor {
     ready: mpsc::Receiver<Connection>,
     /// Keeps the endpoint open.
@@ -81,7 +80,7 @@ pub(crate) async fn run(
             let _ = incoming.retry();
             continue;
         }
-        let address = canonical(incoming.remote_address());
+        let address = canonical_address(incoming.remote_address());
         let slot = match in_progress.admit(address, nodes.contains(address), Instant::now()) {
             Admission::Admitted(slot) => slot,
             Admission::Replaced(other, slot) => {
@@ -106,8 +105,8 @@ pub(crate) async fn run(
                     let connection = Connection::start(established, log_throttle, &tuning);
                     tracing::debug!(%address, peer = %connection.peer(), "peer connected");
                     revocation.close_when_revoked(connection.sender());
-                    // If the acceptor was dropped meanwhile, this drops the connection too, which
-                    // closes it.
+                    // If the acceptor was dropped meanwhile, the send fails, which drops and closes
+                    // the connection.
                     let _ = ready.send(connection).await;
                 }
                 Err(HandshakeError::Abandoned) => {
@@ -225,8 +224,8 @@ async fn exchange_preambles(
         .ok_or_else(|| rejected(&"no peer certificate presented"))?;
     // The TLS handshake has already verified this certificate, so it only needs parsing.
     let peer = PeerName::from_certificate(leaf).map_err(|error| rejected(&error))?;
-    if let Err(reason) = revocation.check(quic, &peer) {
-        let address = canonical(quic.remote_address());
+    if let Err(reason) = revocation.close_if_revoked(quic, &peer) {
+        let address = canonical_address(quic.remote_address());
         revocation.record_attempt(&peer.identity, address, Instant::now());
         return Err(HandshakeError::Rejected(reason));
     }
@@ -248,7 +247,7 @@ fn log_rejection(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) 
         return report(address, reason);
     }
     if let Some(suppressed) =
-        log_throttle.allows(address.ip(), LogCategory::Handshake, Instant::now())
+        log_throttle.check_rate_limit(address.ip(), LogCategory::Handshake, Instant::now())
     {
         tracing::warn!(%address, reason, suppressed, "incoming connection failed");
     }

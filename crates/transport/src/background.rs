@@ -25,8 +25,9 @@ use crate::connection::SharedConnection;
 use crate::frame::{self, HEADER};
 use crate::outbox::{Phase, SendError};
 
-/// Maximum number of batches of one priority in flight. Each uses one of the streams that large
-/// frames need too. Six batches of 256 KiB carry 15 MB per second at a round-trip time of 100 ms.
+/// Maximum number of batches of one priority in flight. Each batch uses a QUIC stream, and batches
+/// share the stream limit with large frames. Six batches of 256 KiB carry 15 MB per second at a
+/// round-trip time of 100 ms.
 const BATCHES_MAX: usize = 6;
 
 /// The priority of a frame that is not urgent. See
@@ -54,7 +55,7 @@ struct Queue {
     frames: VecDeque<Bytes>,
     /// Bytes of all frames that the peer has not acknowledged yet.
     bytes: usize,
-    /// Bytes of those frames that are in flight.
+    /// The part of `bytes` that has been sent, but not acknowledged yet.
     sent: usize,
 }
 
@@ -145,7 +146,7 @@ impl BackgroundQueue {
             {
                 let mut queue = self.queue();
                 if !queue.delays_batch(priority) {
-                    if let Some(outgoing) = take(&mut queue.frames) {
+                    if let Some(outgoing) = take_batch(&mut queue.frames) {
                         queue.sent += outgoing.cost;
                         return Some(outgoing);
                     }
@@ -168,11 +169,11 @@ impl BackgroundQueue {
 }
 
 /// Takes as many frames as fit into a batch.
-fn take(frames: &mut VecDeque<Bytes>) -> Option<StreamPayload> {
+fn take_batch(frames: &mut VecDeque<Bytes>) -> Option<StreamPayload> {
     let mut batch = BytesMut::new();
     while let Some(body) = frames.pop_front() {
         if batch.len() + HEADER + body.len() <= BATCH_MAX {
-            frame::put(&mut batch, &body);
+            frame::append_frame(&mut batch, &body);
         } else if batch.is_empty() {
             let length = u32::try_from(body.len()).expect("checked when it was queued");
             let header = Bytes::copy_from_slice(&length.to_be_bytes());
@@ -300,7 +301,7 @@ mod tests {
         let frame = |length: usize| Bytes::from(vec![7; length]);
         let sizes = [10, BATCH_MAX, 20, BATCH_MAX - 2 * HEADER - 20, 30];
         let mut frames: VecDeque<Bytes> = sizes.iter().map(|size| frame(*size)).collect();
-        let costs: Vec<usize> = std::iter::from_fn(|| take(&mut frames))
+        let costs: Vec<usize> = std::iter::from_fn(|| take_batch(&mut frames))
             .map(|outgoing| outgoing.cost)
             .collect();
         assert_eq!(costs, [14, BATCH_MAX + HEADER, BATCH_MAX, 34]);

@@ -21,7 +21,7 @@ pub(crate) const BATCH_MAX: usize = 256 * 1024;
 /// Length of the batch header in bytes, including the leading zero.
 pub(crate) const BATCH_HEADER: usize = 3 * HEADER;
 
-/// Packs these frames, which include their lengths, into a batch.
+/// Packs length-prefixed frames into a batch. Returns the batch header and body.
 pub(crate) fn pack(frames: Bytes) -> [Bytes; 2] {
     let packed = block::compress(&frames);
     let (unpacked, bytes) = if packed.len() < frames.len() {
@@ -36,7 +36,7 @@ pub(crate) fn pack(frames: Bytes) -> [Bytes; 2] {
     [header.freeze(), bytes]
 }
 
-/// Checks the lengths that a batch announces.
+/// Checks the packed and unpacked lengths in a batch header against [`BATCH_MAX`].
 pub(crate) fn check_lengths(length: u32, unpacked: u32) -> Result<usize, FramingError> {
     let max = BATCH_MAX as u32;
     match length.max(unpacked) {
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
     use crate::frame;
 
-    fn number(header: &[u8], index: usize) -> u32 {
+    fn header_u32(header: &[u8], index: usize) -> u32 {
         let bytes = &header[index * HEADER..][..HEADER];
         u32::from_be_bytes(bytes.try_into().unwrap())
     }
@@ -96,13 +96,16 @@ mod tests {
             )
         ) {
             let mut frames = BytesMut::new();
-            bodies.iter().for_each(|body| frame::put(&mut frames, body));
+            bodies.iter().for_each(|body| frame::append_frame(&mut frames, body));
             let length = frames.len();
             let [header, bytes] = pack(frames.freeze());
             prop_assert!(bytes.len() <= length);
-            prop_assert_eq!((number(&header, 0), number(&header, 1) as usize), (0, bytes.len()));
-            let unpacked = number(&header, 2);
-            prop_assert_eq!(check_lengths(number(&header, 1), unpacked), Ok(bytes.len()));
+            prop_assert_eq!(
+                (header_u32(&header, 0), header_u32(&header, 1) as usize),
+                (0, bytes.len())
+            );
+            let unpacked = header_u32(&header, 2);
+            prop_assert_eq!(check_lengths(header_u32(&header, 1), unpacked), Ok(bytes.len()));
             let out = unpack(BytesMut::from(&bytes[..]), unpacked, 10_000);
             prop_assert_eq!(out.unwrap(), bodies);
         }
@@ -137,7 +140,7 @@ mod tests {
     #[test]
     fn repetitive_frames_are_compressed() {
         let mut frames = BytesMut::new();
-        (0..50).for_each(|_| frame::put(&mut frames, b"the same words in every frame"));
+        (0..50).for_each(|_| frame::append_frame(&mut frames, b"the same words in every frame"));
         let length = frames.len();
         let [_, bytes] = pack(frames.freeze());
         assert!(bytes.len() * 10 < length, "{} of {length}", bytes.len());

@@ -59,7 +59,8 @@ impl Reservation {
         })
     }
 
-    /// Turns `bytes` into send memory, and releases the rest. `None` if fewer are reserved.
+    /// Converts `bytes` of this reservation into send memory, and releases the rest. Returns `None`
+    /// if the reservation is smaller than `bytes`.
     pub(crate) fn commit(mut self, bytes: usize) -> Option<Self> {
         let excess = self.amount.checked_sub(bytes)?;
         self.budget.release(self.buffer, excess);
@@ -100,9 +101,10 @@ impl AsRef<[u8]> for ReservedBytes {
     }
 }
 
-/// Wraps `data` so that it holds the reservation until its last slice is dropped. QUIC keeps slices
-/// until they are acknowledged, so the reservation also covers its send window.
-pub(crate) fn attach(reservation: Option<Reservation>, data: Bytes) -> Bytes {
+/// Wraps `data` so that the reservation is held until the last `Bytes` that refers to it is
+/// dropped. QUIC keeps sent data until it is acknowledged, so the reservation also covers QUIC's
+/// send window.
+pub(crate) fn attach_reservation(reservation: Option<Reservation>, data: Bytes) -> Bytes {
     match reservation {
         Some(reservation) => Bytes::from_owner(ReservedBytes {
             data,

@@ -35,7 +35,8 @@ pub const KEY_FILE: &str = "ca.key";
 /// The file name of the CA's settings.
 pub const SETTINGS_FILE: &str = "ca.conf";
 
-/// Ten years. Replacing a CA means changing every node, so it should outlive the hardware.
+/// The CA's lifetime, ten years. Replacing a CA affects every node, so it should outlive the
+/// hardware.
 const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 const PEM_END: &str = "-----END CERTIFICATE-----";
@@ -73,7 +74,7 @@ pub enum CaError {
         /// The cause, and a hint.
         reason: String,
     },
-    /// The CA is external, so this CA cannot sign.
+    /// The CA is external, so there is no local key to sign with.
     #[error(
         "no CA key: this cluster uses an external CA; create a signing request with `quorate \
          certificates renew --offline`"
@@ -148,7 +149,7 @@ impl CaSettings {
         })
     }
 
-    fn text(&self) -> String {
+    fn to_file_contents(&self) -> String {
         let lifetime = match self.lifetime.as_secs() {
             seconds if seconds.is_multiple_of(86_400) => format!("{}d", seconds / 86_400),
             seconds => format!("{seconds}s"),
@@ -231,7 +232,7 @@ impl PendingKey {
     /// [`CaError::Generate`].
     pub fn generate() -> Result<Self, CaError> {
         let pair = KeyPair::generate()?;
-        // The request contains no name, because the CA knows who sent it.
+        // The signing request contains no subject name, because the CA knows who sent it.
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let request = params.serialize_request(&pair)?.der().to_vec();
@@ -325,7 +326,7 @@ impl CertificateAuthority {
         if CertificateDer::from_pem_slice(bundle.as_bytes()).is_err() {
             return Err(unusable_file_error(&path, "no PEM certificate found"));
         }
-        // All nodes and clients get a copy of this file.
+        // Reject a private key in `ca.pem`, because all nodes and clients get a copy of this file.
         if bundle.contains("PRIVATE KEY-----") {
             let reason = "file contains a private key; move the key to ca.key";
             return Err(unusable_file_error(&path, reason));
@@ -337,7 +338,8 @@ impl CertificateAuthority {
             signer: signer.transpose()?,
         };
         if let Some(signer) = &authority.signer {
-            // Name constraints may exclude our names, and rcgen cannot reproduce every subject.
+            // Issue a test certificate, because an imported CA's name constraints may exclude our
+            // names, and rcgen cannot reproduce every subject.
             let probe = authority.issue(&Identity::Node(0), CA_VALIDITY)?;
             let ca = &signer.certificate_pem;
             if let Err(error) = Credentials::from_pem(ca, probe.certificate_pem, probe.key_pem) {
@@ -368,11 +370,12 @@ impl CertificateAuthority {
         if !self.is_external() {
             write_new(&key, &self.key_pem(), SECRET)?;
         }
-        write_new(&settings, &self.settings.text(), PUBLIC)?;
+        write_new(&settings, &self.settings.to_file_contents(), PUBLIC)?;
         write_new(&certificate, &self.certificate_pem, PUBLIC)
     }
 
-    /// As [`CertificateAuthority::issue_enrolled`], for the first generation.
+    /// Like [`CertificateAuthority::issue_enrolled`], for the identity's first certificate
+    /// generation.
     ///
     /// # Errors
     ///
@@ -486,7 +489,8 @@ impl CertificateAuthority {
             .is_some_and(|signer| certificate.is_issued_by(&signer.certificate_pem))
     }
 
-    /// When the signing CA expires, which caps all its certificates. `None` for an external CA.
+    /// When the signing CA expires. No certificate that it issues is valid for longer. `None` for
+    /// an external CA.
     #[must_use]
     pub fn expiry(&self) -> Option<SystemTime> {
         self.signer.as_ref().map(|signer| signer.expires.into())

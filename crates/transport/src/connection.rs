@@ -18,7 +18,7 @@ use crate::identity::{Identity, PeerName};
 use crate::inbox::{self, FrameBatch};
 use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::outbox::{self, Outbox, SendError};
-use crate::tuning::{TransportSettings, window};
+use crate::tuning::{TransportSettings, window_varint};
 
 /// The application error codes that this side sends when it closes a connection.
 pub(crate) mod code {
@@ -32,16 +32,16 @@ pub(crate) mod code {
     pub(crate) const REVOKED: u32 = 9;
 }
 
-/// Maximum number of complete large frames queued for the receiver. It can be small, because the
-/// byte budget is the real limit.
+/// Maximum number of complete large frames queued for the receiver. The number can be small,
+/// because the limit on unread bytes is what bounds memory.
 const LARGE_WAITING: usize = 4;
 
 /// How a connection ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloseReason {
-    /// This side closed it, for this reason.
+    /// This side closed the connection, for the given reason.
     Local(String),
-    /// The peer closed it.
+    /// The peer closed the connection.
     Peer {
         /// 0 if it was closed normally, 1 if this side broke the framing rules, 2 if no valid
         /// preamble arrived in time.
@@ -113,7 +113,7 @@ impl SharedConnection {
     /// Lifts the restrictions of [`TransportSettings::client_window`].
     fn admit(&self, window_bytes: usize) {
         self.window.store(window_bytes, Ordering::Relaxed);
-        self.quic.set_receive_window(window(window_bytes));
+        self.quic.set_receive_window(window_varint(window_bytes));
         self.quic
             .set_max_concurrent_uni_streams(self.max_large_frames.into());
     }
@@ -124,8 +124,8 @@ impl SharedConnection {
     pub(crate) fn grant_credit(&self, bytes: usize) {
         let usual = self.window.load(Ordering::Relaxed);
         if usual > 0 {
-            self.quic.set_receive_window(window(usual + bytes));
-            self.quic.set_receive_window(window(usual));
+            self.quic.set_receive_window(window_varint(usual + bytes));
+            self.quic.set_receive_window(window_varint(usual));
         }
     }
 
@@ -134,10 +134,11 @@ impl SharedConnection {
         if self.quic.close_reason().is_some() {
             return;
         }
-        if let Some(suppressed) =
-            self.log_throttle
-                .allows(self.remote.ip(), LogCategory::Violation, Instant::now())
-        {
+        if let Some(suppressed) = self.log_throttle.check_rate_limit(
+            self.remote.ip(),
+            LogCategory::Violation,
+            Instant::now(),
+        ) {
             tracing::warn!(
                 address = %self.remote,
                 peer = %self.peer.identity,
@@ -150,7 +151,7 @@ impl SharedConnection {
         self.close(code::VIOLATION, CloseReason::Violation(violation), &message);
     }
 
-    fn reason(&self, error: ConnectionError) -> CloseReason {
+    fn close_reason_from_error(&self, error: ConnectionError) -> CloseReason {
         match error {
             ConnectionError::LocallyClosed => match self.local_reason.get() {
                 Some(reason) => reason.clone(),
@@ -179,14 +180,14 @@ pub(crate) struct HandshakeOutput {
 
 /// A connection to an authenticated peer. Split it to send and receive in different places.
 ///
-/// Dropping it closes it.
+/// Dropping this value closes the connection.
 pub struct Connection {
     sender: Sender,
     receiver: Receiver,
 }
 
 impl Connection {
-    /// Starts the two tasks of a connection. They end with the connection.
+    /// Starts a connection's reader and writer tasks, which end with the connection.
     pub(crate) fn start(
         established: HandshakeOutput,
         log_throttle: Arc<LogThrottle>,
@@ -199,7 +200,7 @@ impl Connection {
             peer,
             peer_max_frame,
         } = established;
-        let remote = canonical(quic.remote_address());
+        let remote = canonical_address(quic.remote_address());
         let max_frame = tuning.max_frame_from(&peer.identity);
         let link = Arc::new(SharedConnection {
             level: crate::tls::shared_feature_level(&quic),
@@ -266,13 +267,14 @@ impl Connection {
         self.sender.clone()
     }
 
-    /// Both halves. The connection stays open as long as the [`Receiver`] exists.
+    /// Splits the connection into its sending and receiving halves. It stays open as long as the
+    /// [`Receiver`] exists.
     #[must_use]
     pub fn split(self) -> (Sender, Receiver) {
         (self.sender, self.receiver)
     }
 
-    /// The peer's identity, from its certificate of this cluster.
+    /// The peer's identity, taken from its verified certificate.
     #[must_use]
     pub fn peer(&self) -> &Identity {
         self.sender.peer()
@@ -307,10 +309,10 @@ impl fmt::Debug for Connection {
 /// Why a datagram was not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
-    /// It does not fit into one packet to this peer. 1,100 bytes fit everywhere.
+    /// The datagram does not fit into one packet to this peer. 1,100 bytes fit on any path.
     #[error("datagram too large: {length} bytes (limit {max})")]
     TooLarge {
-        /// Its length in bytes.
+        /// The datagram's length in bytes.
         length: usize,
         /// The current limit in bytes.
         max: usize,
@@ -445,7 +447,7 @@ impl Sender {
     /// lags.
     #[must_use]
     pub fn queued(&self) -> usize {
-        self.link.outbox.waiting()
+        self.link.outbox.queued_bytes()
     }
 
     /// Like [`Sender::queued`], plus an estimate of the bytes buffered in QUIC. Other traffic on
@@ -458,18 +460,19 @@ impl Sender {
     /// Bytes from [`Sender::send_background`] that the peer has not acknowledged yet.
     #[must_use]
     pub fn queued_background(&self) -> usize {
-        self.queued_with(Priority::Low) + self.queued_with(Priority::Lowest)
+        self.queued_with_priority(Priority::Low) + self.queued_with_priority(Priority::Lowest)
     }
 
     /// The part of [`Sender::queued_background`] that has this priority.
     #[must_use]
-    pub fn queued_with(&self, priority: Priority) -> usize {
+    pub fn queued_with_priority(&self, priority: Priority) -> usize {
         self.link.outbox.background(priority).bytes()
     }
 
-    /// Sends an empty datagram. The peer's QUIC acknowledges it, and its receiver does not see it.
+    /// Sends an empty datagram, which the peer's QUIC stack acknowledges but does not deliver to
+    /// the application.
     pub fn ping(&self) {
-        // The connection may have ended.
+        // Ignore a send error, because the connection may have ended.
         let _ = self.send_datagram(Bytes::new());
     }
 
@@ -530,7 +533,7 @@ impl Sender {
     /// already.
     pub async fn closed(&self) -> CloseReason {
         let error = self.link.quic.closed().await;
-        self.link.reason(error)
+        self.link.close_reason_from_error(error)
     }
 
     /// Closes the connection at once. Queued frames are not sent. The peer receives the reason.
@@ -660,6 +663,6 @@ impl fmt::Debug for Receiver {
 }
 
 /// A dual-stack socket shows IPv4 peers as `::ffff:a.b.c.d`. This returns the usual form `a.b.c.d`.
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

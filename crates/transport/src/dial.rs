@@ -61,7 +61,7 @@ pub enum DialError {
         /// The revoked identity, and a hint.
         reason: String,
     },
-    /// The peer uses another [format](quorate_protocol::FORMAT), or another protocol.
+    /// The peer uses another [format version](quorate_protocol::FORMAT), or another protocol.
     #[error(
         "incompatible protocol: {address} does not support {ours}; use the same build on both \
          sides, or migrate the data to a new cluster (backup or export)"
@@ -144,7 +144,7 @@ pub(crate) async fn dial(
             "no peer certificate presented".into(),
         ))?;
         revocation
-            .check(&quic, &peer)
+            .close_if_revoked(&quic, &peer)
             .map_err(HandshakeError::Other)?;
         let (mut send, mut recv) = quic.open_bi().await?;
         let max_frame = tuning.max_frame_from(&peer.identity);
@@ -182,7 +182,7 @@ pub(crate) async fn dial(
                     own_generation: own.generation,
                 });
             }
-            let reason = revocation::reason(&own.identity);
+            let reason = revocation::revocation_message(&own.identity);
             Err(DialError::Revoked { address, reason })
         }
         Ok(Err(HandshakeError::Connection(error))) => {
@@ -332,7 +332,7 @@ fn describe_alert(alert: u8, detail: &str) -> String {
         .unwrap_or(detail);
     match alert {
         UNKNOWN_CA => "certificate signed by unknown CA".into(),
-        // The library's text shows the time in seconds since 1970.
+        // Omit the TLS library's message, which shows times as raw Unix timestamps.
         CERTIFICATE_EXPIRED => "certificate expired or not valid yet (possible clock skew)".into(),
         CERTIFICATE_REQUIRED => "no certificate presented".into(),
         DECRYPT_ERROR => {

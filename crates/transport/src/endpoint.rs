@@ -12,7 +12,7 @@ use quorate_protocol::{RevocationNotice, Revocations};
 use tokio::task::AbortHandle;
 
 use crate::accept::{self, Acceptor};
-use crate::connection::{Connection, canonical, code};
+use crate::connection::{Connection, canonical_address, code};
 use crate::dial::{self, DialError};
 use crate::handshakes::KnownPeers;
 use crate::identity::{Identity, PeerName};
@@ -67,7 +67,7 @@ pub struct RenewError {
 /// accepts and dials no more connections. Existing ones continue until they are closed or dropped.
 pub(crate) struct Shared {
     quic: quinn::Endpoint,
-    /// The name of this endpoint. Its generation is that of the first credentials.
+    /// The name in this endpoint's certificate. Its generation is that of the initial credentials.
     name: PeerName,
     credentials: RwLock<Credentials>,
     pub(crate) roots: TrustedRoots,
@@ -182,7 +182,7 @@ impl Endpoint {
     /// If the operating system cannot report the socket's address.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        canonical(
+        canonical_address(
             self.shared
                 .quic
                 .local_addr()
@@ -325,7 +325,8 @@ impl Endpoint {
         self.shared.revocation.revoke(revocations);
     }
 
-    /// Sets the nodes whose rejections count for [`Endpoint::own_revocation`]. By default, all do.
+    /// Sets the nodes whose revocation notices count for [`Endpoint::own_revocation`]. By default,
+    /// notices from all nodes count.
     pub fn set_members(&self, members: BTreeSet<u64>) {
         self.shared.revocation.set_members(members);
     }
@@ -365,7 +366,7 @@ impl Endpoint {
     #[must_use]
     pub fn own_revocation(&self) -> Option<String> {
         let is_revoked = self.shared.revocation.is_revoked(self.credentials().name());
-        is_revoked.then(|| revocation::reason(self.identity()))
+        is_revoked.then(|| revocation::revocation_message(self.identity()))
     }
 
     /// Closes the endpoint and all its connections at once, and sends the reason to the peers.

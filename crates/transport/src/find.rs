@@ -11,7 +11,7 @@ use crate::identity::Identity;
 use crate::resolve::{ResolveError, resolve};
 use crate::tls::ExpectedPeer;
 
-/// The longest cycle that a search follows. Each step costs a handshake.
+/// The longest cycle of swapped addresses that a search follows. Each address costs a handshake.
 const CYCLE_MAX: usize = 16;
 
 /// The reason why a node was not found, as observed at the node's own address.

@@ -91,7 +91,7 @@ pub(crate) fn check_length(announced: u32, max: u32) -> Result<usize, FramingErr
 }
 
 /// Appends a frame to a buffer.
-pub(crate) fn put(buffer: &mut BytesMut, body: &[u8]) {
+pub(crate) fn append_frame(buffer: &mut BytesMut, body: &[u8]) {
     let length = u32::try_from(body.len()).expect("the caller has checked the length");
     buffer.reserve(HEADER + body.len());
     buffer.put_u32(length);
@@ -164,8 +164,8 @@ mod tests {
         assert_eq!(read_preamble(b"QRTE\x00\x90\x00\x00"), Ok(9 * 1024 * 1024));
         assert_eq!(read_preamble(b"GET / HT"), Err(FramingError::Preamble));
         let mut buffer = BytesMut::new();
-        put(&mut buffer, b"hello");
-        put(&mut buffer, b"!");
+        append_frame(&mut buffer, b"hello");
+        append_frame(&mut buffer, b"!");
         assert_eq!(&buffer[..], b"\x00\x00\x00\x05hello\x00\x00\x00\x01!");
     }
 
@@ -174,7 +174,7 @@ mod tests {
         let mut wire = BytesMut::new();
         let bodies: Vec<Vec<u8>> = (1..200u8).map(|n| vec![n; usize::from(n) * 7]).collect();
         for body in &bodies {
-            put(&mut wire, body);
+            append_frame(&mut wire, body);
         }
         for step in [1, 3, 64, 1_000, wire.len()] {
             let mut decoder = Decoder::new(10_000);

@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 /// because each handshake costs signatures.
 const SLOT_TIME_MIN: Duration = Duration::from_millis(250);
 
-/// Maximum number of remembered node addresses: twice as many as a layout can have nodes.
+/// Maximum number of remembered node addresses: twice the maximum number of nodes in a layout.
 const KNOWN_PEERS_MAX: usize = 2048;
 
 /// The admission decision for a new peer.
@@ -132,25 +132,27 @@ impl HandshakeTable {
     fn eviction_candidate(&self, new: SocketAddr, is_node: bool, now: Instant) -> Option<u64> {
         let mut per_network: BTreeMap<IpAddr, usize> = BTreeMap::new();
         for handshake in self.in_progress.values() {
-            *per_network.entry(network(handshake.from)).or_default() += 1;
+            *per_network
+                .entry(source_network(handshake.from))
+                .or_default() += 1;
         }
-        let own = per_network.get(&network(new)).copied().unwrap_or(0);
+        let own = per_network.get(&source_network(new)).copied().unwrap_or(0);
         let candidates = self.in_progress.iter().filter(|(_, handshake)| {
-            let count = per_network[&network(handshake.from)];
+            let count = per_network[&source_network(handshake.from)];
             let is_old = now.saturating_duration_since(handshake.since) >= SLOT_TIME_MIN;
             let is_fair = count >= own && (is_old || (own == 0 && count > 1));
             !handshake.is_node && handshake.task.is_some() && (is_node || is_fair)
         });
         // Ids ascend, so the smallest id of a network is its oldest handshake.
-        let (id, _) =
-            candidates.max_by_key(|(id, h)| (per_network[&network(h.from)], u64::MAX - **id))?;
+        let (id, _) = candidates
+            .max_by_key(|(id, h)| (per_network[&source_network(h.from)], u64::MAX - **id))?;
         Some(*id)
     }
 }
 
 /// The network that counts as one origin: an IPv4 address, or the /64 of an IPv6 address, because
 /// each host can choose any address in its /64.
-fn network(from: SocketAddr) -> IpAddr {
+fn source_network(from: SocketAddr) -> IpAddr {
     match from.ip() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !u128::from(u64::MAX)).into(),
         ip => ip,
@@ -277,9 +279,9 @@ mod tests {
             for port in 0..100 {
                 held.push(admit_stalled(&limiter, peer(burst % 8, 10_000 + port), now));
             }
-            let own = network(peer(100 + burst, 1));
+            let own = source_network(peer(100 + burst, 1));
             let table = limiter.table();
-            let mut remaining = table.in_progress.values().map(|h| network(h.from));
+            let mut remaining = table.in_progress.values().map(|h| source_network(h.from));
             assert!(remaining.any(|network| network == own), "burst {burst}");
         }
     }
@@ -332,7 +334,7 @@ mod tests {
 
     #[test]
     fn an_ipv6_network_counts_as_one_address() {
-        let network_of = |text: &str| network(text.parse().unwrap());
+        let network_of = |text: &str| source_network(text.parse().unwrap());
         assert_eq!(
             network_of("[2001:db8::1]:7"),
             network_of("[2001:db8::ffff:2]:8")

@@ -19,7 +19,7 @@ use std::str::FromStr;
 use rustls_pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
-/// The last label of every name, which marks it as a Quorate name.
+/// The last DNS label of every certificate name, which marks it as a Quorate name.
 const SUFFIX: &str = ".quorate";
 
 /// Maximum length of a client name in bytes. With the prefix `c-` it stays below the 63 bytes of a
@@ -81,10 +81,10 @@ pub enum IdentityError {
     /// The bytes are not an X.509 certificate.
     #[error("invalid X.509 certificate: {0}")]
     Unreadable(String),
-    /// The certificate contains no Quorate name.
+    /// The certificate has no subject alternative name ending in `.quorate`.
     #[error("certificate contains no subject alternative name ending in .quorate")]
     NoName,
-    /// The certificate contains more than one Quorate name.
+    /// The certificate has more than one subject alternative name ending in `.quorate`.
     #[error("certificate contains {0} subject alternative names ending in .quorate, expected one")]
     SeveralNames(usize),
 }

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::batch;
-use crate::budget::{Budget, BufferKind, Reservation, attach};
+use crate::budget::{Budget, BufferKind, Reservation, attach_reservation};
 use crate::connection::SharedConnection;
 use crate::frame::{self, FramingError, HEADER};
 
@@ -158,7 +158,7 @@ async fn read_within_budget(
         }
     };
     Ok(FrameBatch {
-        bodies: vec![attach(reservation, body.freeze())],
+        bodies: vec![attach_reservation(reservation, body.freeze())],
         _share: None,
     })
 }

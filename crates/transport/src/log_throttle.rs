@@ -40,7 +40,12 @@ impl LogThrottle {
     /// Returns `Some(n)` if the message should be logged, where `n` is the number of similar
     /// messages suppressed since the last one. The port is ignored, because a dialler uses a new
     /// one each time.
-    pub(crate) fn allows(&self, from: IpAddr, category: LogCategory, now: Instant) -> Option<u64> {
+    pub(crate) fn check_rate_limit(
+        &self,
+        from: IpAddr,
+        category: LogCategory,
+        now: Instant,
+    ) -> Option<u64> {
         let mut recent = self.recent.lock().expect("no panic under this lock");
         if let Some(last) = recent.get_mut(&(from, category)) {
             if now.duration_since(last.logged_at) < SUPPRESSED_FOR {
@@ -81,27 +86,35 @@ mod tests {
         let log_throttle = LogThrottle::default();
         let start = Instant::now();
         assert_eq!(
-            log_throttle.allows(address(1), LogCategory::Handshake, start),
+            log_throttle.check_rate_limit(address(1), LogCategory::Handshake, start),
             Some(0)
         );
         assert_eq!(
-            log_throttle.allows(address(1), LogCategory::Handshake, start),
+            log_throttle.check_rate_limit(address(1), LogCategory::Handshake, start),
             None
         );
         assert_eq!(
-            log_throttle.allows(address(1), LogCategory::Violation, start),
+            log_throttle.check_rate_limit(address(1), LogCategory::Violation, start),
             Some(0)
         );
         assert_eq!(
-            log_throttle.allows(address(2), LogCategory::Handshake, start),
+            log_throttle.check_rate_limit(address(2), LogCategory::Handshake, start),
             Some(0)
         );
         assert_eq!(
-            log_throttle.allows(address(1), LogCategory::Handshake, start + SUPPRESSED_FOR),
+            log_throttle.check_rate_limit(
+                address(1),
+                LogCategory::Handshake,
+                start + SUPPRESSED_FOR
+            ),
             Some(1)
         );
         assert_eq!(
-            log_throttle.allows(address(1), LogCategory::Handshake, start + SUPPRESSED_FOR),
+            log_throttle.check_rate_limit(
+                address(1),
+                LogCategory::Handshake,
+                start + SUPPRESSED_FOR
+            ),
             None
         );
     }
@@ -112,12 +125,12 @@ mod tests {
         let start = Instant::now();
         let logged = (0..10_000).filter(|n| {
             log_throttle
-                .allows(address(*n), LogCategory::Handshake, start)
+                .check_rate_limit(address(*n), LogCategory::Handshake, start)
                 .is_some()
         });
         assert_eq!(logged.count(), ADDRESSES_MAX);
         assert_eq!(
-            log_throttle.allows(
+            log_throttle.check_rate_limit(
                 address(99_999),
                 LogCategory::Handshake,
                 start + SUPPRESSED_FOR

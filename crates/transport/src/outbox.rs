@@ -97,7 +97,7 @@ pub(crate) struct Outbox {
     low: BackgroundQueue,
     lowest: BackgroundQueue,
     max_queued: usize,
-    /// If set, it replaces `max_queued`.
+    /// The connection's memory budget. If set, it limits the queue instead of `max_queued`.
     pub(crate) budget: OnceLock<Arc<dyn Budget>>,
     /// The largest frame that the peer accepts.
     max_frame: usize,
@@ -139,11 +139,11 @@ impl Outbox {
 
     /// Queues a background frame.
     pub(crate) fn push_background(&self, body: Bytes, priority: Priority) -> Result<(), SendError> {
-        self.check(&body)?;
+        self.validate_frame_size(&body)?;
         self.background(priority).push(body)
     }
 
-    fn check(&self, body: &Bytes) -> Result<(), SendError> {
+    fn validate_frame_size(&self, body: &Bytes) -> Result<(), SendError> {
         if body.is_empty() {
             return Err(SendError::Empty);
         }
@@ -171,7 +171,7 @@ impl Outbox {
         body: Bytes,
         reserved: Option<Reservation>,
     ) -> Result<(), SendError> {
-        self.check(&body)?;
+        self.validate_frame_size(&body)?;
         let mut queue = self.queue();
         if queue.phase != Phase::Open {
             return Err(SendError::Closed);
@@ -187,8 +187,8 @@ impl Outbox {
                     .or_else(|| Reservation::new(budget, BufferKind::Send, bytes));
                 Some(reserved.ok_or(backlogged(queued))?)
             }
-            // Count at most half the limit, so that a low limit does not reject the largest frames
-            // forever.
+            // Count a frame as at most half the queue limit, so that a low limit does not reject
+            // the largest frames forever.
             None if queued + cost.min(self.max_queued.div_ceil(2)) > self.max_queued => {
                 return Err(backlogged(self.max_queued));
             }
@@ -198,7 +198,7 @@ impl Outbox {
         queue.unsent = queue.unsent.saturating_add(cost);
         let (was_empty, ready) = if body.len() <= INLINE_MAX {
             let was_empty = queue.small.is_empty();
-            frame::put(&mut queue.small, &body);
+            frame::append_frame(&mut queue.small, &body);
             if let Some(mut reservation) = reservation {
                 if let Some(earlier) = queue.small_reservation.take() {
                     reservation.merge(earlier);
@@ -207,7 +207,9 @@ impl Outbox {
             }
             (was_empty, &self.small_ready)
         } else {
-            queue.large.push_back(budget::attach(reservation, body));
+            queue
+                .large
+                .push_back(budget::attach_reservation(reservation, body));
             (queue.large.len() == 1, &self.large_ready)
         };
         drop(queue);
@@ -218,7 +220,7 @@ impl Outbox {
     }
 
     /// Bytes that QUIC has not accepted yet.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.queue().waiting
     }
 
@@ -283,7 +285,7 @@ impl Outbox {
                     } else {
                         queue.small.split()
                     };
-                    return Some(budget::attach(reservation, frames.freeze()));
+                    return Some(budget::attach_reservation(reservation, frames.freeze()));
                 }
                 if queue.phase != Phase::Open {
                     return None;
@@ -310,8 +312,8 @@ impl Outbox {
     }
 }
 
-/// Writes everything until the outbox is finished or the connection is lost. Returns when the peer
-/// has acknowledged all of it.
+/// Writes queued frames until the outbox is finished or the connection is lost. Returns when the
+/// peer has acknowledged all written frames.
 pub(crate) async fn write(
     link: Arc<SharedConnection>,
     stream: SendStream,
@@ -475,6 +477,6 @@ mod tests {
             outbox.push(Bytes::from_static(b"x")),
             Err(SendError::Closed)
         );
-        assert_eq!(outbox.waiting(), 0);
+        assert_eq!(outbox.queued_bytes(), 0);
     }
 }

@@ -19,9 +19,9 @@ type PemContents = [PemText; 3];
 /// Polls an endpoint's certificate files for changes. Unusable files are ignored.
 pub struct Reloader {
     read: Arc<dyn Fn() -> Result<PemContents, CredentialsError> + Send + Sync>,
-    /// The result of the previous read.
+    /// The file contents from the previous read, or the read error.
     seen: Option<Result<PemContents, String>>,
-    /// The result of loading these contents, once that was tried.
+    /// Whether the contents in `seen` loaded successfully. `None` until loading has been tried.
     is_loaded: Option<bool>,
 }
 
@@ -29,7 +29,8 @@ impl Reloader {
     /// How often to call [`Reloader::poll`].
     pub const INTERVAL: Duration = Duration::from_secs(2);
 
-    /// `read` returns the CA certificates, the certificate and the key. It may block.
+    /// Creates a reloader. `read` returns the CA certificates, the certificate and the key, and may
+    /// block.
     pub fn new(
         read: impl Fn() -> Result<PemContents, CredentialsError> + Send + Sync + 'static,
     ) -> Self {
@@ -40,8 +41,9 @@ impl Reloader {
         }
     }
 
-    /// Loads changed files once two successive calls have read the same contents. A half-written
-    /// CA file may be valid and lack a CA, which would close connections.
+    /// Loads changed files once two successive calls have read the same contents. This guards
+    /// against a half-written CA file, which may parse but lack a CA, and so would close
+    /// connections.
     pub async fn poll(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
         if self.has_changed().await {
             return None;
@@ -106,7 +108,9 @@ impl Reloader {
             tracing::warn!(%identity, why, "failed to reload certificate files; keeping the \
                 previous ones");
         }
-        let new = loaded.ok().filter(|new| !new.is_same(&before))?;
+        let new = loaded
+            .ok()
+            .filter(|new| !new.has_same_certificates(&before))?;
         let authorities = new.roots().len();
         tracing::info!(%identity, authorities, "reloaded certificate files");
         Some(new)

@@ -12,12 +12,12 @@ use tokio::sync::watch;
 use crate::connection::{Sender, code};
 use crate::identity::{Identity, PeerName};
 
-/// How long a revoked node is reported as trying to connect after its last attempt. It dials about
-/// once per second, but its dials may queue behind those to unreachable nodes.
+/// How long a revoked node is reported as trying to connect after its last attempt. Such a node
+/// dials about once per second, but may be delayed by its dials to unreachable nodes.
 const ATTEMPT_RETENTION: Duration = Duration::from_secs(15);
 
 impl PeerName {
-    /// Whether these revocations cover this generation.
+    /// Returns whether `revocations` covers this identity and certificate generation.
     #[must_use]
     pub fn is_revoked(&self, revocations: &Revocations) -> bool {
         match &self.identity {
@@ -30,7 +30,7 @@ impl PeerName {
 }
 
 /// Builds the close message for a revoked peer, which is the only information that it receives.
-pub(crate) fn reason(revoked: &Identity) -> String {
+pub(crate) fn revocation_message(revoked: &Identity) -> String {
     match revoked {
         Identity::Node(id) => format!(
             "node {id} was removed from the cluster and its certificate was revoked; stop the \
@@ -46,7 +46,7 @@ pub(crate) fn reason(revoked: &Identity) -> String {
 /// This endpoint's revocation status, as reported by the dialled members.
 #[derive(Default)]
 struct LocalRevocationStatus {
-    /// `None` if all nodes count as members, as for a client.
+    /// The nodes whose revocation notices count. `None` if all nodes count, as for a client.
     members: Option<BTreeSet<u64>>,
     /// One notice per sender, so that the removal of one sender does not cancel the others.
     notices: BTreeMap<u64, RevocationNotice>,
@@ -88,11 +88,15 @@ impl RevocationChecker {
     }
 
     /// Closes a new connection if its peer is revoked, and returns the reason.
-    pub(crate) fn check(&self, quic: &quinn::Connection, peer: &PeerName) -> Result<(), String> {
+    pub(crate) fn close_if_revoked(
+        &self,
+        quic: &quinn::Connection,
+        peer: &PeerName,
+    ) -> Result<(), String> {
         if !peer.is_revoked(&self.revocations()) {
             return Ok(());
         }
-        let reason = reason(&peer.identity);
+        let reason = revocation_message(&peer.identity);
         quic.close(code::REVOKED.into(), reason.as_bytes());
         Err(reason)
     }
@@ -109,7 +113,7 @@ impl RevocationChecker {
                     .is_ok()
             };
             tokio::select! {
-                true = revoked => sender.close(&reason(&peer.identity)),
+                true = revoked => sender.close(&revocation_message(&peer.identity)),
                 _ = sender.closed() => {}
             }
         });
@@ -136,9 +140,9 @@ impl RevocationChecker {
         }
     }
 
-    /// Records that a node has accepted this endpoint. That proves nothing, because the node may
-    /// have lost its revocation list, so nodes keep their notices. Clients, which only use notices
-    /// for error messages, clear them.
+    /// Records that a node has accepted this endpoint. That node may have lost its revocation list,
+    /// so a node endpoint keeps its revocation notices. A client clears them, because it only uses
+    /// them for error messages.
     pub(crate) fn on_accepted(&self, own: &Identity) {
         if matches!(own, Identity::Client(_)) {
             self.own_status().notices.clear();
@@ -149,7 +153,8 @@ impl RevocationChecker {
         self.own_status().notices.values().copied().collect()
     }
 
-    /// Whether this endpoint is revoked. A notice counts while its sender is a valid member.
+    /// Returns whether this endpoint is revoked. A revocation notice counts only while its sender
+    /// is a valid cluster member.
     pub(crate) fn is_revoked(&self, own: &PeerName) -> bool {
         let revocations = self.revocations();
         if own.is_revoked(&revocations) {
@@ -198,7 +203,8 @@ mod tests {
         }
     }
 
-    /// Node 1 of three, whose generation 5 was rejected by these nodes.
+    /// Returns the checker of node 1 in a three-node cluster, after `senders` have rejected its
+    /// certificate generation 5.
     fn rejected_by(senders: &[u64]) -> RevocationChecker {
         let checker = RevocationChecker::new();
         checker.set_members([1, 2, 3].into());

@@ -63,9 +63,9 @@ pub struct TransportSettings {
     /// to `max_idle + keep_alive`, and thus within a second. Shorter values drop peers that are
     /// merely waiting for a slow disk or scheduler. The smaller of the two sides' values applies.
     pub max_idle: Duration,
-    /// For a caller that detects dead peers itself, with [`Sender::ping`](crate::Sender::ping): a
-    /// long timeout that replaces `max_idle` on open connections. QUIC then pings only after a
-    /// third of it. Default `None`. The smaller timeout of both sides applies.
+    /// A long timeout that replaces `max_idle` on open connections, for a caller that detects dead
+    /// peers itself with [`Sender::ping`](crate::Sender::ping). QUIC then sends keep-alives only
+    /// after a third of this timeout. Default `None`. The smaller timeout of both sides applies.
     pub idle_timeout: Option<Duration>,
     /// The timeout of a dial, and of one peer's handshake at an acceptor. Default 3 s. A dial to an
     /// address where no process listens fails earlier, after `max_idle`.
@@ -107,8 +107,9 @@ pub struct TransportSettings {
     /// acknowledged. Default 64 MiB, so that a few large frames in flight leave room for the small
     /// ones, which share the window.
     pub connection_window: usize,
-    /// The receive window of a client until [`Sender::set_budget`](crate::Sender::set_budget), in
-    /// bytes. Until then, it cannot send large frames. Default `None`: clients need no budget.
+    /// The receive window of a client connection until
+    /// [`Sender::set_budget`](crate::Sender::set_budget) is called, in bytes. Until then, the
+    /// client cannot send large frames. Default `None`: clients need no budget.
     pub client_window: Option<usize>,
     /// How many large frames a peer may have in flight to this endpoint. Default 32.
     pub max_large_frames: u32,
@@ -162,8 +163,8 @@ impl TransportSettings {
             .max_idle_timeout(Some(
                 IdleTimeout::try_from(max_idle).expect("an idle timeout below 2^62 ms"),
             ))
-            .stream_receive_window(window(self.stream_window))
-            .receive_window(window(self.connection_window))
+            .stream_receive_window(window_varint(self.stream_window))
+            .receive_window(window_varint(self.connection_window))
             .send_window(self.connection_window as u64)
             .max_concurrent_uni_streams(self.max_large_frames.into())
             // The dialler opens one stream for small frames. No other bidirectional stream is
@@ -185,7 +186,7 @@ impl TransportSettings {
             && side == Side::Acceptor
         {
             config
-                .receive_window(window(bytes))
+                .receive_window(window_varint(bytes))
                 .max_concurrent_uni_streams(0u32.into());
         }
         Arc::new(config)
@@ -209,6 +210,6 @@ impl TransportSettings {
     }
 }
 
-pub(crate) fn window(bytes: usize) -> VarInt {
+pub(crate) fn window_varint(bytes: usize) -> VarInt {
     VarInt::try_from(bytes as u64).unwrap_or(VarInt::MAX)
 }

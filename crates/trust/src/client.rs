@@ -68,7 +68,7 @@ impl CertificateClient {
     ///
     /// # Errors
     /// A description of the error.
-    pub async fn show(&self, node: &NodeSpec) -> Result<CertificateValidity, String> {
+    pub async fn fetch_validity(&self, node: &NodeSpec) -> Result<CertificateValidity, String> {
         let mut connection = self.connect(node).await?;
         expect_validity(connection.send_request(CertificateRequest::Show).await?)
     }

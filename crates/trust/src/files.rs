@@ -80,7 +80,7 @@ impl CertificatePaths {
     }
 
     /// Reads the private key.
-    pub(crate) fn key(&self) -> Result<String, String> {
+    pub(crate) fn read_key(&self) -> Result<String, String> {
         fs::read_to_string(&self.key)
             .map_err(|error| format!("failed to read {}: {error}", self.key.display()))
     }

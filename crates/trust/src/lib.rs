@@ -36,12 +36,12 @@ pub use renewal::renew_all;
 /// Converts the validity of a certificate to the form used in messages: when it was issued, when it
 /// expires, when it should be renewed, and when its CA expires.
 #[must_use]
-pub fn times(credentials: &Credentials) -> CertificateValidity {
+pub fn certificate_validity(credentials: &Credentials) -> CertificateValidity {
     let validity = credentials.validity();
     CertificateValidity {
         since_s: unix_seconds(validity.since),
         until_s: unix_seconds(validity.until),
-        renew_s: unix_seconds(validity.renew_from()),
+        renew_s: unix_seconds(validity.renewal_due_time()),
         ca_until_s: credentials.ca_expiry().map_or(0, unix_seconds),
     }
 }

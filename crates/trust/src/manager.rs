@@ -18,10 +18,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::files::CertificatePaths;
 use crate::renewal::RenewalSchedule;
-use crate::{times, unix_seconds};
+use crate::{certificate_validity, unix_seconds};
 
-/// The maximum number of waiting requests. Each creates a key or writes a few files, and
-/// simultaneous requests are rare.
+/// The maximum number of queued certificate requests. Each only creates a key or writes a few
+/// files, and simultaneous requests are rare.
 const REQUESTS_WAITING_MAX: usize = 32;
 
 /// The messages to the certificate manager.
@@ -58,7 +58,7 @@ impl CertificateHandle {
 
     /// The validity of the current certificate.
     #[must_use]
-    pub fn times(&self) -> CertificateValidity {
+    pub fn validity(&self) -> CertificateValidity {
         *self.times.borrow()
     }
 }
@@ -98,8 +98,7 @@ pub struct CertificateManager {
     endpoint: Endpoint,
     /// The CA's directory, if this node has the key.
     ca_dir: Option<PathBuf>,
-    /// The key that is awaiting its certificate. There is only one, so concurrent renewals sign the
-    /// same key.
+    /// The private key that is awaiting its certificate. Concurrent renewals share this one key.
     pending_key: Option<PendingKey>,
     reloader: Reloader,
     /// The certificate for which a renewal reminder was already logged.
@@ -121,7 +120,7 @@ impl CertificateManager {
         ca_dir: Option<PathBuf>,
     ) -> (Self, CertificateHandle) {
         let (sender, commands) = mpsc::channel(REQUESTS_WAITING_MAX);
-        let (times_sender, times_receiver) = watch::channel(times(credentials));
+        let (times_sender, times_receiver) = watch::channel(certificate_validity(credentials));
         let manager = CertificateManager {
             node,
             id,
@@ -143,8 +142,8 @@ impl CertificateManager {
 
     /// Runs until the last [`CertificateHandle`] is dropped.
     pub async fn run(mut self) {
-        // After the database is reopened, the endpoint still has the credentials from the first
-        // start.
+        // Reload the files first: if the database was reopened within this process, the endpoint
+        // still has the credentials from process startup.
         self.reload().await;
         let mut checks = interval(Reloader::INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -155,7 +154,7 @@ impl CertificateManager {
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(Command::Request(id, request, reply_to, entry)) => {
-                        let response = self.respond(request).await;
+                        let response = self.handle_request(request).await;
                         respond(&reply_to, id, response, entry);
                     }
                     Some(Command::CheckFiles) => self.reload().await,
@@ -174,10 +173,12 @@ impl CertificateManager {
         }
     }
 
-    async fn respond(&mut self, request: CertificateRequest) -> CertificateResponse {
+    async fn handle_request(&mut self, request: CertificateRequest) -> CertificateResponse {
         let result = match request {
             CertificateRequest::Show => Ok(CertificateResponse::Current(*self.times.borrow())),
-            CertificateRequest::Prepare => self.prepare().map(CertificateResponse::Prepared),
+            CertificateRequest::Prepare => self
+                .prepare_signing_request()
+                .map(CertificateResponse::Prepared),
             CertificateRequest::Install(certificate) => self
                 .install(certificate)
                 .await
@@ -187,7 +188,7 @@ impl CertificateManager {
     }
 
     /// Returns the signing request for the pending key, generating that key if necessary.
-    fn prepare(&mut self) -> Result<Bytes, String> {
+    fn prepare_signing_request(&mut self) -> Result<Bytes, String> {
         if self.pending_key.is_none() {
             self.pending_key = Some(PendingKey::generate().map_err(error_to_string)?);
         }
@@ -205,7 +206,7 @@ impl CertificateManager {
         let Some(next) = &self.pending_key else {
             // Another renewal may have installed a certificate for the same key already.
             let verified = run_blocking(move || {
-                let key = files.key()?;
+                let key = files.read_key()?;
                 files.credentials_with(&certificate, &key).map(drop)
             });
             return verified.await.map_err(|_| {
@@ -237,9 +238,9 @@ impl CertificateManager {
     }
 
     fn publish_validity(&self, credentials: &Credentials) {
-        let times = times(credentials);
+        let times = certificate_validity(credentials);
         let previous = self.times.send_replace(times);
-        // A new CA file may change only the CA's expiry.
+        // Log only if the certificate itself is new. A new CA file may change just the CA's expiry.
         if previous.since_s != times.since_s || previous.until_s != times.until_s {
             let until = times.format_expiry();
             tracing::info!(
@@ -253,7 +254,7 @@ impl CertificateManager {
 
     /// Renews this node's own certificate with the CA's key.
     async fn renew(&mut self) -> Result<(), String> {
-        let request = self.prepare()?;
+        let request = self.prepare_signing_request()?;
         let dir = self.ca_dir.clone();
         let authority = load_ca(dir.ok_or("CA key not available on this node")?).await?;
         let own = Identity::Node(self.id.0);

@@ -28,9 +28,9 @@ const WARN_AFTER_FAILURES: u32 = 4;
 
 /// Schedules the renewal and the retries for one certificate.
 pub(crate) struct RenewalSchedule {
-    /// How much earlier than its due time a certificate is renewed, as a fraction (up to one tenth)
-    /// of the time from then until expiry. Renewing early avoids the reminder in the log. The
-    /// fraction is random, so that several CA nodes do not renew at the same time.
+    /// How early to renew, as a fraction (up to one tenth) of the time between the certificate's
+    /// due time and its expiry. Renewing early avoids the renewal reminder in the log. The fraction
+    /// is random, so that nodes with the CA's key do not all renew at the same time.
     early: f64,
     failures: u32,
 }
@@ -129,7 +129,7 @@ async fn renew_if_due(
     let authority = load_ca(dir.to_owned()).await?;
     let client = CertificateClient::with_ca(&authority)?;
     client.revoke(&endpoint.revocations());
-    let found = client.show(spec).await?;
+    let found = client.fetch_validity(spec).await?;
     if !schedule.until_due(&found).is_zero() {
         return Ok(found);
     }

@@ -159,13 +159,22 @@ fn a_renewal_over_the_network_keeps_connections_open() {
         let dialled = dialler.dial(address, ExpectedPeer::Node(1)).await;
         let mut under_way = dialled.unwrap();
 
-        assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), HOUR);
+        assert_eq!(
+            valid(&certificates.fetch_validity(&node.spec).await.unwrap()),
+            HOUR
+        );
         let old_key = text(&node.files.key);
         let renewed = certificates.renew(&node.spec, &cluster.authority, DAY);
         assert_eq!(valid(&renewed.await.unwrap()), DAY);
-        assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), DAY);
-        assert_eq!(valid(&node.handle.times()), DAY);
-        assert_eq!(valid(&quorate_trust::times(&load(&node.files))), DAY);
+        assert_eq!(
+            valid(&certificates.fetch_validity(&node.spec).await.unwrap()),
+            DAY
+        );
+        assert_eq!(valid(&node.handle.validity()), DAY);
+        assert_eq!(
+            valid(&quorate_trust::certificate_validity(&load(&node.files))),
+            DAY
+        );
         assert_ne!(text(&node.files.key), old_key);
 
         under_way.send("on and on").unwrap();
@@ -191,9 +200,9 @@ fn unsuitable_certificates_are_rejected_without_effect() {
         // If another node has the address, it does not even get the request.
         let mut other = node.spec.clone();
         other.id = NodeId(2);
-        let why = certificates.show(&other).await.unwrap_err();
+        let why = certificates.fetch_validity(&other).await.unwrap_err();
         assert!(why.contains("node identity mismatch"), "{why}");
-        assert_eq!(valid(&node.handle.times()), HOUR);
+        assert_eq!(valid(&node.handle.validity()), HOUR);
         let after = (text(&node.files.certificate), text(&node.files.key));
         assert!(before == after);
     });
@@ -231,13 +240,22 @@ fn replaced_files_are_used_if_they_are_valid() {
         // responds to a request only after the check that precedes it.
         for (id, other) in [(2, DAY), (1, Duration::ZERO)] {
             replace(id, other);
-            assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), HOUR);
+            assert_eq!(
+                valid(&certificates.fetch_validity(&node.spec).await.unwrap()),
+                HOUR
+            );
         }
         std::fs::write(&node.files.certificate, "torn").unwrap();
         node.handle.check_files();
-        assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), HOUR);
+        assert_eq!(
+            valid(&certificates.fetch_validity(&node.spec).await.unwrap()),
+            HOUR
+        );
         replace(1, DAY);
-        assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), DAY);
+        assert_eq!(
+            valid(&certificates.fetch_validity(&node.spec).await.unwrap()),
+            DAY
+        );
     });
 }
 
@@ -257,13 +275,13 @@ fn a_node_with_the_ca_key_renews_certificates_when_they_are_due() {
         tokio::spawn(renew_all("node-1".to_owned(), signing, endpoint, others));
         members.send_replace(vec![due.spec.clone(), fresh.spec.clone()]);
         until(|| {
-            let renewed = |node: &Node| valid(&node.handle.times()) == HOUR;
+            let renewed = |node: &Node| valid(&node.handle.validity()) == HOUR;
             renewed(&authority) && renewed(&due)
         })
         .await;
         let took = began.elapsed();
         assert!(took > short / 3 && took < short, "after {took:?}");
-        assert_eq!(valid(&fresh.handle.times()), DAY);
+        assert_eq!(valid(&fresh.handle.validity()), DAY);
     });
 }
 

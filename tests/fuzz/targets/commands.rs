@@ -94,7 +94,7 @@ fn run(mut input: Unstructured<'_>) -> Result<()> {
         for _ in 0..input.int_in_range(0..=9)? {
             argv.push(arg(&mut input)?);
         }
-        let Ok(command) = Command::of(&argv) else {
+        let Ok(command) = Command::from_argv(&argv) else {
             continue;
         };
         if let ExecutionMode::Keyless(function) = command.run {

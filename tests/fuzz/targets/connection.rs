@@ -51,7 +51,7 @@ fuzz_target!(|input: &[u8]| {
     for argv in whole.0 {
         assert!(argv.len() <= limits.arguments_max);
         assert!(argv.iter().map(Bytes::len).sum::<usize>() <= limits.bytes_max);
-        if let Err(error) = Command::of(&argv) {
+        if let Err(error) = Command::from_argv(&argv) {
             assert!(error.to_string().len() < 2_000);
         }
         let list = Reply::Array(argv.iter().cloned().map(Reply::Bulk).collect());

@@ -100,7 +100,7 @@ async fn run(script: &Script) -> std::result::Result<Reply, Failure> {
     let mut draft = ValueBuffer::new(None, None, 1);
     let mut budget = Budget::new(1 << 20);
     let mut call = |argv: Vec<Bytes>| {
-        let on_keys = Command::of(&argv).map(|command| {
+        let on_keys = Command::from_argv(&argv).map(|command| {
             let replies = command
                 .split_by_key(&argv[1..])
                 .map(|(_, one)| draft.run(&one, &mut budget));

@@ -33,7 +33,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_sim::history::{Operation, Outcome};
-use quorate_sim::losses::{DataLossEvent, excuse};
+use quorate_sim::losses::{DataLossEvent, waive_lost_writes};
 use quorate_tests::changes::{complete, stage_joins};
 use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency, count};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
@@ -260,7 +260,7 @@ fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network))
     let mut shown = at_rest(&mut last, &all_of(nodes), &keys);
 
     let mut history = recorder.history();
-    excuse(&mut history, &losses, false);
+    waive_lost_writes(&mut history, &losses, false);
     let found = check_consistency(&history, &shown);
     let with = |outcome| count(&history, |op| op.outcome == outcome);
     let (passed, lost) = network.counts();

@@ -80,7 +80,7 @@ pub struct Actor<'a> {
 }
 
 impl<'a> Actor<'a> {
-    /// A QUIC peer whose certificate has this name.
+    /// Creates the actor for a QUIC peer whose certificate has this name.
     #[must_use]
     pub fn quic(name: &'a str, address: SocketAddr) -> Self {
         Actor {
@@ -99,7 +99,7 @@ impl<'a> Actor<'a> {
     /// Logs that the actor's credential is unknown, revoked or expired.
     pub fn credential_denied(self, denied: &AuthError) {
         let credential = match denied {
-            // The credential was not checked.
+            // The node could not check the credential, so this is not an authentication failure.
             AuthError::NotLoaded => return,
             AuthError::Unknown => self.credential,
             AuthError::Revoked(name, _) | AuthError::Expired(name, _) => Some(name.as_str()),
@@ -120,7 +120,7 @@ impl<'a> Actor<'a> {
 
     /// Logs a request that was rejected before it began, if it was forbidden or administrative.
     pub fn request_rejected(self, request: &Request, rejection: &Rejection) {
-        let outcome = outcome_of(rejection);
+        let outcome = classify_rejection(rejection);
         if outcome == Outcome::Forbidden || operation::is_administrative(request) {
             self.log(
                 None,
@@ -163,7 +163,7 @@ impl<'a> Actor<'a> {
         outcome: Outcome,
         reason: Option<&dyn Display>,
     ) {
-        if !throttle::allows(self, on_behalf_of, operation.action, outcome) {
+        if !throttle::should_log_line(self, on_behalf_of, operation.action, outcome) {
             return;
         }
         let message = match outcome {
@@ -210,7 +210,7 @@ pub fn handshake_failed(address: SocketAddr, reason: &str) {
     actor.log(None, &operation, Outcome::Unauthenticated, Some(&reason));
 }
 
-fn outcome_of(rejection: &Rejection) -> Outcome {
+fn classify_rejection(rejection: &Rejection) -> Outcome {
     match rejection {
         Rejection::PermissionDenied(_) => Outcome::Forbidden,
         _ => Outcome::Rejected,
@@ -252,7 +252,9 @@ impl Entry {
                 Ok(response) => self.finish(&response),
                 Err(error) => self.log(Outcome::Unknown, Some(&error)),
             },
-            Response::Rejected(rejection) => self.log(outcome_of(rejection), Some(rejection)),
+            Response::Rejected(rejection) => {
+                self.log(classify_rejection(rejection), Some(rejection))
+            }
             Response::QuorumTimeout(timeout) => self.log(Outcome::Unknown, Some(timeout)),
             Response::Repaired(repaired) if !repaired.unfinished.is_empty() => {
                 self.log(Outcome::Unknown, Some(&repaired.unfinished[0]));

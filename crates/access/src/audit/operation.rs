@@ -24,7 +24,7 @@ pub(super) struct Operation {
 #[inline]
 pub(super) fn is_administrative(request: &Request) -> bool {
     match request {
-        Request::Write(_) => reserved_keys(request).next().is_some(),
+        Request::Write(_) => reserved_bucket_writes(request).next().is_some(),
         Request::Bucket(request) => !matches!(request.action, BucketAction::Show),
         Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) | Request::Revoke(_) => {
             true
@@ -41,7 +41,7 @@ pub(super) fn is_administrative(request: &Request) -> bool {
 }
 
 /// Returns the request's writes to reserved (cluster metadata) buckets.
-fn reserved_keys(request: &Request) -> impl Iterator<Item = &KeyWrite> {
+fn reserved_bucket_writes(request: &Request) -> impl Iterator<Item = &KeyWrite> {
     let keys: &[KeyWrite] = match request {
         Request::Write(write) => &write.keys,
         _ => &[],
@@ -85,7 +85,7 @@ impl Operation {
     /// All operations of an administrative request.
     pub(super) fn all_from_request(request: &Request) -> Vec<Self> {
         match request {
-            Request::Write(_) => reserved_keys(request)
+            Request::Write(_) => reserved_bucket_writes(request)
                 .map(Self::from_metadata_write)
                 .collect(),
             _ => vec![Self::from_request(request)],
@@ -108,11 +108,13 @@ impl Operation {
             Request::Revoke(revocations) => {
                 Self::new("certificate.revoke").with_resource(revocations)
             }
-            Request::Write(write) => match (reserved_keys(request).next(), write.keys.first()) {
-                (Some(key), _) => Self::from_metadata_write(key),
-                (None, Some(key)) => Self::new("write").with_resource(&key.bucket),
-                (None, None) => Self::new("write"),
-            },
+            Request::Write(write) => {
+                match (reserved_bucket_writes(request).next(), write.keys.first()) {
+                    (Some(key), _) => Self::from_metadata_write(key),
+                    (None, Some(key)) => Self::new("write").with_resource(&key.bucket),
+                    (None, None) => Self::new("write"),
+                }
+            }
             _ => Operation {
                 resource: request.buckets().next().map(bounded),
                 ..Self::new(request.name())
@@ -178,8 +180,8 @@ impl Operation {
 
 /// The differences between the `stored` versions of the access table and what a request writes.
 pub(super) fn credential_changes(request: &Request, stored: &[impl AsRef<[u8]>]) -> Vec<Operation> {
-    let table_write =
-        reserved_keys(request).find(|key| key.bucket == CLUSTER_BUCKET && key.key == ACCESS_KEY);
+    let table_write = reserved_bucket_writes(request)
+        .find(|key| key.bucket == CLUSTER_BUCKET && key.key == ACCESS_KEY);
     let new = match table_write.map(|key| &key.action) {
         Some(Action::Put(values)) => merge_versions(values.iter().map(|new| &new.value.data)),
         Some(Action::Delete) => AccessTable::default(),

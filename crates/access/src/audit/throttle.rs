@@ -11,22 +11,23 @@ use crate::has_all_roles;
 
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// The maximum number of lines per source, class and window.
+/// The maximum number of audit log lines per client and [`ThrottleClass`] in one rate limit window.
 const LINES_MAX: u64 = 10;
 
 /// Replaces [`LINES_MAX`] for bucket changes that may have taken effect.
 const CHANGE_LINES_MAX: u64 = 1_000;
 
-/// The maximum number of sources per class and window. Additional sources share the default
-/// [`AuditThrottleKey`].
+/// The maximum number of clients that are counted separately per [`ThrottleClass`] and window.
+/// Additional clients share the default [`AuditThrottleKey`].
 const SOURCES_MAX: usize = 128;
 
-/// Beyond this limit, a credential's sources count as one, so that it cannot displace other
-/// credentials.
+/// The maximum number of separate counters per credential. Further clients of that credential share
+/// one counter, so that it cannot displace other credentials.
 const CREDENTIAL_SOURCES_MAX: usize = 8;
 
-/// Each class has its own limit, so that handshakes from spoofed addresses cannot suppress
-/// invalid-token lines, and anonymous clients cannot suppress the failures of known credentials.
+/// A category of audit log lines. Each class has its own rate limit, so that handshakes from
+/// spoofed addresses cannot suppress invalid-token lines, and anonymous clients cannot suppress the
+/// failures of known credentials.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ThrottleClass {
     protocol: Protocol,
@@ -106,7 +107,9 @@ impl Window {
         *count <= class.lines_max()
     }
 
-    fn suppressed(&self) -> impl Iterator<Item = (&ThrottleClass, &AuditThrottleKey, u64)> {
+    fn suppressed_line_counts(
+        &self,
+    ) -> impl Iterator<Item = (&ThrottleClass, &AuditThrottleKey, u64)> {
         self.counts.iter().flat_map(|(class, sources)| {
             let max = class.lines_max();
             let over_limit = sources.iter().filter(move |(_, count)| **count > max);
@@ -121,7 +124,7 @@ fn lock_current_window() -> MutexGuard<'static, Window> {
 }
 
 /// Counts a line, and returns whether to log it. The first counted line begins a window.
-pub(super) fn allows(
+pub(super) fn should_log_line(
     actor: Actor<'_>,
     on_behalf_of: Option<&str>,
     action: &'static str,
@@ -132,8 +135,9 @@ pub(super) fn allows(
     };
     let mut window = lock_current_window();
     if !window.has_timer {
-        // The counts must be logged even if no further failure follows. The timer is a thread,
-        // because the window outlives the runtime of any one node.
+        // Start a timer, because the number of suppressed lines must be logged even if no further
+        // failure follows. The timer is a thread, because the window outlives the runtime of any
+        // one node.
         let timer = thread::Builder::new().name("audit".to_owned()).spawn(|| {
             thread::sleep(WINDOW);
             flush();
@@ -146,7 +150,7 @@ pub(super) fn allows(
 /// Logs how many lines were suppressed, and resets the rate limit. Call it before the process ends.
 pub fn flush() {
     let window = std::mem::replace(&mut *lock_current_window(), Window::EMPTY);
-    for (class, source, suppressed) in window.suppressed() {
+    for (class, source, suppressed) in window.suppressed_line_counts() {
         tracing::warn!(
             target: TARGET,
             credential = source.credential.as_deref(),
@@ -195,7 +199,10 @@ mod tests {
         let other = IpAddr::V4(1_u32.into());
         assert!(count_auth_failure(&mut window, None, other));
         assert!(count_auth_failure(&mut window, Some("importer"), other));
-        let counts: Vec<_> = window.suppressed().map(|(_, _, count)| count).collect();
+        let counts: Vec<_> = window
+            .suppressed_line_counts()
+            .map(|(_, _, count)| count)
+            .collect();
         assert_eq!(counts, [990, 982]);
     }
 
@@ -206,7 +213,10 @@ mod tests {
         let logged = addresses
             .filter(|ip| count_auth_failure(&mut window, None, *ip))
             .count();
-        let suppressed: u64 = window.suppressed().map(|(_, _, count)| count).sum();
+        let suppressed: u64 = window
+            .suppressed_line_counts()
+            .map(|(_, _, count)| count)
+            .sum();
         assert_eq!(logged as u64 + suppressed, 10_000);
         let sources: usize = window.counts.values().map(BTreeMap::len).sum();
         assert_eq!(sources, SOURCES_MAX + 1);

@@ -174,11 +174,11 @@ fn a_digest_needs_only_the_head_of_a_record() {
     let bytes = record.encode();
     let head = 2 + (16 + 2 + 2 + 1) + (16 + 1 + 1 + 1);
     assert_eq!(
-        Record::digest_of(&bytes[..head], 0).unwrap(),
+        Record::decode_digest(&bytes[..head], 0).unwrap(),
         record.digest()
     );
     assert_eq!(
-        Record::digest_of(&bytes[..head - 1], 0),
+        Record::decode_digest(&bytes[..head - 1], 0),
         Err(DecodeError::Truncated)
     );
 }
@@ -216,7 +216,7 @@ fn the_encoding_of_record_format_2_does_not_change() {
         Sibling {
             range: DotRange::single(dot(1, 2)),
             payload: Bytes::new(),
-            expiry: Expiry::of_value(
+            expiry: Expiry::for_whole_value(
                 ExpiryTime::new(Some(300)),
                 ExpiryTime::new(Some(500)).changed(Some(300)),
                 200,
@@ -328,11 +328,11 @@ fn expiring_collection() -> Record {
         .map(|i| Sibling {
             range: DotRange::single(dot(1 + u128::from(i / 10), 1 + i % 10)),
             payload: Bytes::from_static(b"ab"),
-            expiry: Expiry::of_item(name),
+            expiry: Expiry::for_item(name),
         })
         .collect();
     live[15].payload = Bytes::new();
-    live[15].expiry = Expiry::of_value(name, name, 200);
+    live[15].expiry = Expiry::for_whole_value(name, name, 200);
     Record::from_parts(live, DotSet::new())
 }
 
@@ -400,7 +400,7 @@ fn any_record() -> impl Strategy<Value = Record> {
         let mut expiry = match first {
             Some(_) if payload.is_empty() => {
                 let first = ExpiryTime::new(first);
-                Expiry::of_value(first, first, 5)
+                Expiry::for_whole_value(first, first, 5)
             }
             first => Expiry::first(first),
         };
@@ -488,7 +488,7 @@ fn is_harmless(bytes: Vec<u8>) {
     if let Ok(intervals) = IntervalSet::decode(&bytes) {
         assert_eq!(intervals.encode(), bytes);
     }
-    let digest = Record::digest_of(&bytes, 0);
+    let digest = Record::decode_digest(&bytes, 0);
     let bytes = Bytes::from(bytes);
     if let Ok(record) = Record::decode(&bytes) {
         assert_eq!(record.encode(), bytes);
@@ -541,7 +541,7 @@ proptest! {
     fn records_round_trip(record in any_record()) {
         let bytes = record.encode();
         prop_assert_eq!(&Record::decode(&bytes).unwrap(), &record);
-        prop_assert_eq!(Record::digest_of(&bytes, 0).unwrap(), record.digest());
+        prop_assert_eq!(Record::decode_digest(&bytes, 0).unwrap(), record.digest());
     }
 
     #[test]
@@ -549,12 +549,12 @@ proptest! {
         let bytes = record.encode();
         let mut shown = record.clone();
         shown.hide_expired(at);
-        prop_assert_eq!(Record::digest_of(&bytes, at).unwrap(), shown.digest());
+        prop_assert_eq!(Record::decode_digest(&bytes, at).unwrap(), shown.digest());
         let live = record.live().iter().map(|s| s.range.dot);
         let hidden = live.filter(|dot| shown.find(*dot).is_none());
         prop_assert!(record.expired(at).map(|s| s.dot).eq(hidden));
         let expiries: Vec<u64> = record.live().iter().filter_map(|s| s.expiry.at_ms()).collect();
-        prop_assert_eq!(Record::expiries_of(&bytes).unwrap(), expiries);
+        prop_assert_eq!(Record::decode_expiry_times(&bytes).unwrap(), expiries);
     }
 
     #[test]

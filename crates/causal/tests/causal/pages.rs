@@ -90,7 +90,7 @@ proptest! {
             prop_assert_eq!(union.covers_interval(Actor(actor), first, last), covers);
         }
         let asked = set_of(&asked);
-        prop_assert_eq!(union.among(&asked), model.intersection(&asked));
+        prop_assert_eq!(union.intersect_with(&asked), model.intersection(&asked));
         let uncovered = union.uncovered(&asked);
         for (actor, intervals) in asked.iter() {
             for (first, last) in intervals.iter() {

@@ -480,7 +480,7 @@ proptest! {
             let record = &account.record;
             let bytes = record.encode();
             prop_assert_eq!(&Record::decode(&bytes).unwrap(), record);
-            prop_assert_eq!(Record::digest_of(&bytes, 0).unwrap(), record.digest());
+            prop_assert_eq!(Record::decode_digest(&bytes, 0).unwrap(), record.digest());
         }
     }
 

@@ -456,7 +456,7 @@ fn all_values_of_a_record_can_have_one_expiry() {
         }),
         payload: payload.into(),
         expiry: match payload {
-            "" => Expiry::of_value(ExpiryTime::new(end), ExpiryTime::new(end), 0),
+            "" => Expiry::for_whole_value(ExpiryTime::new(end), ExpiryTime::new(end), 0),
             _ => Expiry::first(end),
         },
     };
@@ -472,7 +472,7 @@ fn all_values_of_a_record_can_have_one_expiry() {
     let late = [value(3, "eggs", Some(7)), value(4, "old", Some(3))];
     set.merge(&Record::from_parts(late.to_vec(), DotSet::new()));
     assert_eq!((set.expired(8).count(), set.expired(9).count()), (1, 4));
-    let ends: Vec<Option<u64>> = set.ends().map(|(_, end)| end).collect();
+    let ends: Vec<Option<u64>> = set.live_with_deadlines().map(|(_, end)| end).collect();
     assert_eq!(ends, [Some(9), Some(9), Some(9), Some(3)]);
     let mut shown = set.clone();
     shown.hide_expired(9);

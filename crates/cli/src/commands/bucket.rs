@@ -177,7 +177,7 @@ struct PropertyArgs {
 }
 
 impl PropertyArgs {
-    fn changes(&self) -> Result<PropertyChanges, Failure> {
+    fn to_property_changes(&self) -> Result<PropertyChanges, Failure> {
         let mut changes = PropertyChanges::default();
         for name in PROPERTIES {
             let given = match name {
@@ -209,7 +209,7 @@ impl BucketArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
             BucketCommand::Create(change) => {
-                let changes = change.properties.changes()?;
+                let changes = change.properties.to_property_changes()?;
                 let needs_all_nodes = changes.regions.is_some()
                     || changes.consistency == Some(Consistency::Linearizable);
                 let bucket = runtime::block_on(async {
@@ -229,7 +229,7 @@ impl BucketArgs {
                     }
                     Ok(created)
                 })?;
-                show(&bucket, format)
+                print_bucket(&bucket, format)
             }
             BucketCommand::Update(UpdateArgs {
                 skip_unreachable_regions,
@@ -237,7 +237,7 @@ impl BucketArgs {
             }) => {
                 let changes = PropertyChanges {
                     skip_unreachable_regions,
-                    ..change.properties.changes()?
+                    ..change.properties.to_property_changes()?
                 };
                 if changes.is_empty() {
                     return Err(Failure::Usage(
@@ -265,21 +265,21 @@ impl BucketArgs {
                         _ => bucket_failure(error),
                     })
                 })?;
-                show(&bucket, format)
+                print_bucket(&bucket, format)
             }
             BucketCommand::Show(ShowArgs { bucket, cluster }) => {
                 let bucket = runtime::block_on(async {
                     let client = cluster.connect().await?;
                     describe_existing(&client, &bucket).await
                 })?;
-                show(&bucket, format)
+                print_bucket(&bucket, format)
             }
             BucketCommand::List(ListArgs { cluster }) => {
                 let buckets = runtime::block_on(async {
                     let client = cluster.connect().await?;
                     all_buckets(&client).await
                 })?;
-                list(&buckets, format)
+                print_bucket_list(&buckets, format)
             }
             BucketCommand::Drop(command) => command.run(format),
         }
@@ -386,7 +386,7 @@ fn bucket_failure(error: Error) -> Failure {
     }
 }
 
-fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
+fn print_bucket(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&BucketDocument::from(bucket));
     }
@@ -413,7 +413,7 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
+fn print_bucket_list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         let buckets: Vec<_> = buckets.iter().map(BucketDocument::from).collect();
         return output::json(&json!({ "buckets": buckets }));

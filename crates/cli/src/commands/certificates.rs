@@ -48,7 +48,7 @@ enum CertificatesCommand {
 impl CertificatesArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.command {
-            None => show(&self.cluster, format),
+            None => list_certificates(&self.cluster, format),
             Some(CertificatesCommand::Renew(renew)) => renew.run(format),
             Some(CertificatesCommand::Issue(issue)) => issue.run(format),
             Some(CertificatesCommand::CreateCa(create)) => create.run(format),
@@ -146,7 +146,7 @@ impl CreateCaArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         // Read the cluster id from the client certificate, because the old CA may have expired or
         // lost its key.
-        let own = Certificate::read(&client_files(&self.cluster)?.certificate);
+        let own = Certificate::read(&client_certificate_paths(&self.cluster)?.certificate);
         let new = CertificateAuthority::create(own.map_err(Failure::new)?.name.cluster);
         let saved = new.and_then(|new| new.save(&self.dir));
         saved.map_err(Failure::new)?;
@@ -158,7 +158,7 @@ impl CreateCaArgs {
 }
 
 /// Returns the certificate paths configured in client.toml.
-fn client_files(cluster: &ClusterArgs) -> Result<CertificatePaths, Failure> {
+fn client_certificate_paths(cluster: &ClusterArgs) -> Result<CertificatePaths, Failure> {
     let config = cluster.load()?;
     match (config.ca, config.certificate, config.key) {
         (Pem::File(ca), Pem::File(certificate), Pem::File(key)) => Ok(CertificatePaths {
@@ -194,7 +194,7 @@ pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
                 "Client certificate expiring: {} is valid until {}. Run `quorate certificates \
                  renew --offline` on the machine with the CA key.",
                 own.name().identity,
-                quorate_trust::times(&own).format_expiry()
+                quorate_trust::certificate_validity(&own).format_expiry()
             ),
         )
     })
@@ -284,7 +284,7 @@ struct CertificateState {
     /// When the certificate expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     until: Option<String>,
-    /// The same time in seconds since the Unix epoch.
+    /// When the certificate expires, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     until_s: Option<u64>,
     /// Whether the certificate is due for renewal.
@@ -325,7 +325,7 @@ impl CertificateState {
     }
 }
 
-fn print(states: &[CertificateState], format: Format) -> Result<(), Failure> {
+fn print_states(states: &[CertificateState], format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&serde_json::json!({ "certificates": states }));
     }
@@ -337,7 +337,7 @@ fn print(states: &[CertificateState], format: Format) -> Result<(), Failure> {
     output::lines(&table.trim_fmt())
 }
 
-fn show(cluster: &ClusterArgs, format: Format) -> Result<(), Failure> {
+fn list_certificates(cluster: &ClusterArgs, format: Format) -> Result<(), Failure> {
     runtime::block_on(async {
         let config = cluster.load()?;
         let client = cluster.connect().await?;
@@ -345,10 +345,10 @@ fn show(cluster: &ClusterArgs, format: Format) -> Result<(), Failure> {
         let certificates = CertificateClient::new(&credentials).map_err(Failure::new)?;
         let mut states = Vec::new();
         for node in all_nodes(&client).await? {
-            let response = certificates.show(&node).await;
+            let response = certificates.fetch_validity(&node).await;
             states.push(CertificateState::new(&node, response, false));
         }
-        print(&states, format)
+        print_states(&states, format)
     })
 }
 
@@ -358,7 +358,7 @@ impl RenewArgs {
         let authority = CertificateAuthority::load(&ca).map_err(Failure::new)?;
         let valid = resolve_lifetime(self.validity, &authority)?;
         let all: Vec<CertificatePaths> = match dirs {
-            [] => vec![client_files(&self.cluster)?],
+            [] => vec![client_certificate_paths(&self.cluster)?],
             _ => dirs
                 .iter()
                 .map(|dir| find_certificate_files(dir))
@@ -415,7 +415,8 @@ impl RenewArgs {
             }
             let mut states = Vec::new();
             for node in nodes {
-                let current = CertificateState::new(&node, certificates.show(&node).await, false);
+                let current =
+                    CertificateState::new(&node, certificates.fetch_validity(&node).await, false);
                 let is_wanted = current.due || self.all || !self.nodes.is_empty();
                 if current.error.is_some() || !is_wanted {
                     states.push(current);
@@ -427,7 +428,7 @@ impl RenewArgs {
             }
             Ok(states)
         })?;
-        print(&states, format)?;
+        print_states(&states, format)?;
         if states.iter().any(|state| state.renewed) {
             remark_if_capped(&authority, valid);
         }
@@ -459,7 +460,7 @@ impl IssueArgs {
             )));
         }
         let generation = self.choose_generation(&ca, &authority, &identity)?;
-        quorate_server::issue(&ca, &self.name, generation, valid, &self.dir)
+        quorate_server::issue_node_certificate(&ca, &self.name, generation, valid, &self.dir)
             .map_err(Failure::new)?;
         let certificate = output_path(&files, &authority);
         let key = &files.key;
@@ -518,7 +519,8 @@ impl IssueArgs {
             };
             match (client, identity) {
                 (Ok(client), Identity::Node(id)) => {
-                    // A node that is still waiting for its cluster has no layouts to report.
+                    // A node that is still waiting to join or create its cluster cannot report
+                    // layouts.
                     if client.layouts().await.is_err() {
                         return self.offline_generation(ca);
                     }
@@ -530,7 +532,7 @@ impl IssueArgs {
         }))
     }
 
-    /// Returns the generation to use when no node is reachable.
+    /// Returns the certificate generation to use when no node is reachable.
     fn offline_generation(&self, ca: &Path) -> Result<u64, Failure> {
         let Some(generation) = self.generation else {
             output::remark(&format!(
@@ -540,9 +542,10 @@ impl IssueArgs {
             ));
             return Ok(0);
         };
-        // A higher generation would not be revoked when the node is removed.
+        // Removing a node revokes certificate generations only up to a bound derived from the
+        // layout version, so reject a generation that would escape revocation.
         let version = read_membership(ca)?.version;
-        if generation >= Revocations::generation_at(version + 1) {
+        if generation >= Revocations::first_generation_for_layout(version + 1) {
             return Err(Failure::Usage(format!(
                 "--generation is too high for layout version {version}; omit it and retry with \
                  at least one other node running"
@@ -552,7 +555,7 @@ impl IssueArgs {
     }
 
     /// Writes a client's certificate and configuration, and adds its roles to the access table.
-    async fn enroll(&self, ca: &Path, valid: Duration) -> Result<(), Failure> {
+    async fn enroll_client(&self, ca: &Path, valid: Duration) -> Result<(), Failure> {
         let now_s = access::now_s();
         // Validate the name and roles against an empty table first, and update the cluster's table
         // last. If any step fails, an existing certificate with this name keeps its roles.
@@ -592,7 +595,7 @@ impl IssueArgs {
             quorate_server::issue_client(ca, OPERATOR, generation, valid, layout, &self.dir)
                 .map_err(Failure::new)?;
         } else {
-            runtime::block_on(self.enroll(ca, valid))?;
+            runtime::block_on(self.enroll_client(ca, valid))?;
         }
         match format {
             Format::Json => output::json(&serde_json::json!({ "config": config })),

@@ -152,7 +152,7 @@ impl DevArgs {
                     output::remark("some nodes are not ready yet; see `quorate status`");
                 },
             }
-            show(&cluster, format, state_file.is_some())?;
+            print_cluster(&cluster, format, state_file.is_some())?;
             let redis = cluster.nodes()[0].redis.as_str();
             if uses_default_redis_port && !redis.ends_with(&format!(":{REDIS_PORT}")) {
                 output::remark(&format!(
@@ -194,7 +194,11 @@ async fn wait_until_ready(config: PathBuf) {
     }
 }
 
-fn show(cluster: &DevCluster, format: Format, is_discoverable: bool) -> Result<(), Failure> {
+fn print_cluster(
+    cluster: &DevCluster,
+    format: Format,
+    is_discoverable: bool,
+) -> Result<(), Failure> {
     let nodes = cluster.nodes();
     let client = cluster.client_config();
     if format == Format::Json {

@@ -75,18 +75,18 @@ impl EnrollArgs {
             let name = format!("{} ({first} to {last})", enrolled.name);
             return match format {
                 Format::Json => output::json(&enrolled),
-                Format::Table => show(&name, &enrolled.config, &enrolled.machine),
+                Format::Table => print_enrollment(&name, &enrolled.config, &enrolled.machine),
             };
         }
         let enrolled = quorate_server::enroll(&self.dir, &options).map_err(Failure::new)?;
         match format {
             Format::Json => output::json(&enrolled),
-            Format::Table => show(&enrolled.name, &enrolled.config, &enrolled.node),
+            Format::Table => print_enrollment(&enrolled.name, &enrolled.config, &enrolled.node),
         }
     }
 }
 
-fn show(name: &str, config: &Path, description: &Path) -> Result<(), Failure> {
+fn print_enrollment(name: &str, config: &Path, description: &Path) -> Result<(), Failure> {
     output::line(&format!("Enrolled {name}: {}", config.display()))?;
     output::remark(&format!(
         "\nStart it with: quorate server --config {}\nThen stage the join with: quorate cluster \

@@ -108,13 +108,13 @@ impl ExportArgs {
         let client = self.cluster.connect().await?;
         let mut buckets = Vec::new();
         for bucket in &self.buckets {
-            buckets.push(self.describe(&client, bucket).await?);
+            buckets.push(self.describe_bucket(&client, bucket).await?);
         }
         // Create the file only after the lookups, so that a mistyped bucket name leaves no empty
         // file.
         let target: Box<dyn Write + Send> = match &self.file {
             None => Box::new(io::stdout()),
-            Some(path) => Box::new(create(path)?),
+            Some(path) => Box::new(create_output_file(path)?),
         };
         let writer = Writer::start(target);
         let mut progress = RunProgress::start("keys", None, None);
@@ -141,7 +141,11 @@ impl ExportArgs {
 
     /// Fetches a bucket's properties, with retries. Fails if the bucket was never created and has
     /// no keys.
-    async fn describe(&self, client: &Client, name: &str) -> Result<BucketDescription, Failure> {
+    async fn describe_bucket(
+        &self,
+        client: &Client,
+        name: &str,
+    ) -> Result<BucketDescription, Failure> {
         let describe = async || {
             let bucket = client.bucket(name).manage(BucketAction::Show).await?;
             let is_superseded = quorate_protocol::SupersededGenerations::parse_name(name).is_some();
@@ -186,7 +190,7 @@ impl ExportArgs {
             let properties = Entry {
                 bucket: name.clone(),
                 key: String::new(),
-                content: RecordPayload::Properties(ndjson::properties_of(bucket)),
+                content: RecordPayload::Properties(ndjson::bucket_properties(bucket)),
             };
             writer.write(properties.to_line(), None).await?;
         }
@@ -250,7 +254,7 @@ impl ExportArgs {
 
 /// Creates the output file. Never overwrites an existing file, which may be an export that is still
 /// needed. The file is readable only by its owner, because exports are not encrypted.
-fn create(path: &Path) -> Result<File, Failure> {
+fn create_output_file(path: &Path) -> Result<File, Failure> {
     let created = File::options()
         .write(true)
         .create_new(true)

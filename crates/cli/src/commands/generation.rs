@@ -18,7 +18,7 @@ const CA_CLIENT_LIFETIME: Duration = Duration::from_secs(3_600);
 /// The timeout for probing a rejoining node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Connects as the holder of the CA key, who has all roles.
+/// Connects with a temporary certificate signed by the CA key, which grants all roles.
 pub(crate) async fn connect(
     authority: &CertificateAuthority,
     addresses: &[String],
@@ -33,7 +33,8 @@ pub(crate) async fn connect(
     client.map_err(Failure::new)
 }
 
-/// Returns the currently valid generation of a node or of `cli`. One reachable node is enough.
+/// Returns the currently valid certificate generation of a node or of the `cli` client. One
+/// reachable node is enough.
 pub(crate) async fn current(
     authority: &CertificateAuthority,
     addresses: &[String],
@@ -53,7 +54,7 @@ pub(crate) async fn query(client: &Client, identity: &Identity) -> Result<u64, F
 
 /// Like [`for_node`], for a node that is about to join. Fails while its removal is still in
 /// progress.
-pub(crate) async fn for_new_volume(
+pub(crate) async fn for_joining_node(
     authority: &CertificateAuthority,
     addresses: &[String],
     node: NodeId,
@@ -106,8 +107,8 @@ fn last_layout(known: &NodeLayoutStatus, node: NodeId) -> Option<u64> {
         .max()
 }
 
-/// Checks that a previously removed or revoked node runs with a new generation, so that a delayed
-/// revocation of the old one cannot affect the new member.
+/// Checks that a previously removed or revoked node runs with a new certificate generation, so that
+/// a delayed revocation of the old generation cannot affect the new member.
 pub(crate) async fn check_can_join(
     client: &Client,
     known: &NodeLayoutStatus,
@@ -116,7 +117,8 @@ pub(crate) async fn check_can_join(
     let revoked = client.revocations().await.map_err(Failure::new)?;
     let valid = revoked.node(node.id);
     let last = last_layout(known, node.id);
-    let keeps_old = last.is_some_and(|last| valid < Revocations::generation_at(last + 1));
+    let keeps_old =
+        last.is_some_and(|last| valid < Revocations::first_generation_for_layout(last + 1));
     // The client refuses to connect to a revoked node, so a successful probe implies a new
     // certificate.
     if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
@@ -129,7 +131,7 @@ pub(crate) async fn check_can_join(
     Ok(())
 }
 
-/// Returns the generation for a client that is registered in the access table.
+/// Returns the certificate generation for a client that is registered in the access table.
 pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failure> {
     let (table, _) = access::read_table(&client.for_commands()).await?;
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
@@ -147,9 +149,9 @@ pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failu
     Ok(previous.client(name).max(revoked.client(name)))
 }
 
-/// Returns a generation higher than that of any former member.
+/// Returns a certificate generation higher than that of any former member.
 pub(crate) fn above_former_members(known: &NodeLayoutStatus) -> u64 {
-    Revocations::generation_at(known.live.newest().version())
+    Revocations::first_generation_for_layout(known.live.newest().version())
 }
 
 /// Sends revocations to all nodes. Succeeds if at least one confirms.

@@ -39,7 +39,7 @@ pub(crate) struct GetArgs {
 struct GetOutput<'a> {
     bucket: &'a str,
     key: &'a str,
-    /// `none` if the key has no value.
+    /// The causal context, or `none` if the key has no value.
     context: String,
     siblings: Vec<SiblingOutput<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -124,7 +124,8 @@ impl ImportArgs {
         let mut counts = ImportStats::default();
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let work = |item| store(client.clone(), bucket.clone(), item, options, self.timeout);
+            let work =
+                |item| store_file(client.clone(), bucket.clone(), item, options, self.timeout);
             let done = |problems: &mut ErrorReport, outcome| match outcome {
                 FileOutcome::Stored(bytes) => {
                     counts.stored += 1;
@@ -172,7 +173,7 @@ impl ImportArgs {
 }
 
 /// Stores one file, with retries. Each attempt reads the key first.
-async fn store(
+async fn store_file(
     client: Client,
     bucket: String,
     item: LoadedFile,

@@ -89,7 +89,7 @@ pub(crate) fn run(
     format: Format,
 ) -> Result<(), Failure> {
     let started = Instant::now();
-    let (source, length) = open(file.as_deref())?;
+    let (source, length) = open_input(file.as_deref())?;
     let mut counts = ImportStats::default();
     let ended = runtime::block_on(async {
         let client = cluster.connect().await?;
@@ -140,7 +140,7 @@ pub(crate) fn run(
 }
 
 /// Opens the input file or standard input. Also returns its length, if known.
-fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
+fn open_input(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     let Some(path) = file else {
         let stdin = io::stdin();
         if stdin.is_terminal() {
@@ -216,7 +216,7 @@ async fn store_all(
             };
             is_creating = matches!(entry.content, RecordPayload::Properties(_));
             bytes += line.text.len();
-            storing.push_back(store(client.clone(), line, entry, options, timeout));
+            storing.push_back(store_line(client.clone(), line, entry, options, timeout));
         }
         if storing.is_empty() && store_error.is_some() {
             return store_error.map_or(Ok(()), Err);
@@ -243,7 +243,8 @@ async fn store_all(
                 busy.remove(&bucket_and_key);
                 bytes -= size;
                 if store_error.is_some() {
-                    // This line follows the failed one, so the next import will repeat it.
+                    // Ignore outcomes after the first failed line, because the next import repeats
+                    // those lines.
                     continue;
                 }
                 match outcome {
@@ -289,7 +290,7 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 /// Stores one line, with retries. Expired values are skipped. The key is read before each attempt.
-async fn store(
+async fn store_line(
     client: Client,
     line: Line,
     mut entry: Entry,
@@ -372,7 +373,7 @@ async fn store(
                 // Either the change exceeds the value size limit, or the value's type does not
                 // match the bucket kind.
                 Some(rejection)
-                    if is_crdt && (rejection.is_conflict() || rejection.is_impossible()) =>
+                    if is_crdt && (rejection.is_conflict() || rejection.is_invalid_argument()) =>
                 {
                     break LineOutcome::Bad(error_message(&error));
                 }

@@ -78,20 +78,20 @@ impl ListArgs {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             if self.values {
-                let entries = self.configure(bucket.range());
-                print(entries, |entry| {
+                let entries = self.apply_range_options(bucket.range());
+                print_range(entries, |entry| {
                     let key = entry.key.clone();
                     (entry_lines(&self.bucket, entry, format), key)
                 })
                 .await
             } else {
-                let keys = self.configure(bucket.keys().page_size(PAGE_KEYS));
-                print(keys, |key| (key_line(&key, format), key)).await
+                let keys = self.apply_range_options(bucket.keys().page_size(PAGE_KEYS));
+                print_range(keys, |key| (key_line(&key, format), key)).await
             }
         })
     }
 
-    fn configure<T>(&self, range: Range<T>) -> Range<T> {
+    fn apply_range_options<T>(&self, range: Range<T>) -> Range<T> {
         let mut range = range.prefix(&self.prefix);
         if self.reverse {
             range = range.reverse();
@@ -152,7 +152,7 @@ pub(super) fn entry_lines(bucket: &str, entry: quorate_client::Entry, format: Fo
 }
 
 /// Prints a range. `line` maps each item to its output lines and its key.
-async fn print<T>(
+async fn print_range<T>(
     mut range: Range<T>,
     mut line: impl FnMut(T) -> (String, String),
 ) -> Result<(), Failure> {

@@ -26,12 +26,12 @@ impl ManArgs {
         // Sets the full name of every subcommand, and copies the global options to all of them.
         command.build();
         let Some(dir) = self.dir else {
-            return output::bytes(&render(command)?);
+            return output::bytes(&render_page(command)?);
         };
         fs::create_dir_all(&dir)
             .map_err(|error| Failure::io(format_args!("create {}", dir.display()), &error))?;
         let mut written = Vec::new();
-        write(&dir, command, "quorate", &mut written)?;
+        write_pages(&dir, command, "quorate", &mut written)?;
         match format {
             Format::Json => output::json(&json!({ "pages": written })),
             Format::Table => {
@@ -48,7 +48,7 @@ impl ManArgs {
 
 /// Recursively writes the pages of a command and its subcommands, such as
 /// `quorate-bucket-create.1`.
-fn write(
+fn write_pages(
     dir: &Path,
     command: Command,
     name: &str,
@@ -56,7 +56,7 @@ fn write(
 ) -> Result<(), Failure> {
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
         if sub.get_name() != "help" {
-            write(
+            write_pages(
                 dir,
                 sub.clone(),
                 &format!("{name}-{}", sub.get_name()),
@@ -65,14 +65,14 @@ fn write(
         }
     }
     let path = dir.join(format!("{name}.1"));
-    let page = render(command.display_name(name.to_owned()))?;
+    let page = render_page(command.display_name(name.to_owned()))?;
     fs::write(&path, page)
         .map_err(|error| Failure::io(format_args!("write {}", path.display()), &error))?;
     written.push(path);
     Ok(())
 }
 
-fn render(command: Command) -> Result<Vec<u8>, Failure> {
+fn render_page(command: Command) -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     Page::new(command)
         .render(&mut page)

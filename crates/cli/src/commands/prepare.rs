@@ -65,7 +65,7 @@ impl PrepareArgs {
             // A container's PID 1 ignores signals for which it has no handler.
             let stop = runtime::stop_signal()?;
             tokio::select! {
-                state = Box::pin(self.prepare(&container, &dir)) => state,
+                state = Box::pin(self.create_or_renew(&container, &dir)) => state,
                 signal = stop => Err(Failure::new(format!("stopped by {signal}"))),
             }
         })?;
@@ -78,9 +78,13 @@ impl PrepareArgs {
     }
 
     /// Creates the node's files or renews its certificate. Returns a description of the outcome.
-    async fn prepare(&self, container: &Container, dir: &Path) -> Result<&'static str, Failure> {
+    async fn create_or_renew(
+        &self,
+        container: &Container,
+        dir: &Path,
+    ) -> Result<&'static str, Failure> {
         let state = if !dir.exists() {
-            self.create(container, dir).await?;
+            self.create_node_dir(container, dir).await?;
             "created"
         } else if container.renew(dir).map_err(Failure::new)? {
             "certificate renewed"
@@ -94,7 +98,7 @@ impl PrepareArgs {
     }
 
     /// Creates `dir` atomically, so that it never exists with only some of its files.
-    async fn create(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
+    async fn create_node_dir(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
         let parent = dir.parent().unwrap_or(Path::new("/"));
         let create_temp_dir = || {
             tempfile::tempdir_in(parent).map_err(|error| Failure::io("create directory", &error))
@@ -104,8 +108,8 @@ impl PrepareArgs {
         let node = &container.node;
         let generation = if container.is_founder {
             let current = generation::current(authority, &seeds, &Identity::Node(node.id.0)).await;
-            // A founding node cannot wait for a response, because a new cluster has no running
-            // nodes.
+            // A node of the initial layout must not wait for a response, because a new cluster has
+            // no running nodes.
             current.unwrap_or_else(|error| {
                 output::remark(&format!(
                     "Defaulting to certificate generation 0 (assuming a new cluster): {error}. \
@@ -116,7 +120,7 @@ impl PrepareArgs {
                 0
             })
         } else {
-            self.retry(|| generation::for_new_volume(authority, &seeds, node.id))
+            self.retry(|| generation::for_joining_node(authority, &seeds, node.id))
                 .await
         };
         let staging = create_temp_dir()?;
@@ -143,8 +147,9 @@ impl PrepareArgs {
         let seeds = container.seeds();
         let cli = Identity::Client(OPERATOR.to_owned());
         let current = generation::current(container.authority(), &seeds, &cli).await;
-        // If all pods start simultaneously, no node responds, so use the saved revocations. The cap
-        // ensures that a forged generation can still be revoked.
+        // If all pods start simultaneously, no node responds, so derive the certificate generation
+        // from the revocations saved on disk. Cap it, so that a forged generation can still be
+        // revoked.
         let generation = current.unwrap_or_else(|_| {
             let saved = saved_revocations(&self.dir.join(&self.name).join("data"));
             saved.client(OPERATOR).min(u64::from(u32::MAX))

@@ -36,7 +36,7 @@ pub(crate) struct ReadyArgs {
 impl ReadyArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async move {
-            let described = self.wait().await?;
+            let described = self.wait_until_ready().await?;
             let version = described.layout.version();
             let nodes = described.layout.nodes().len();
             match format {
@@ -59,7 +59,7 @@ impl ReadyArgs {
 
     /// Polls until a node is ready or the timeout expires. Reloads the configuration on each
     /// attempt, because the cluster's files may not exist yet.
-    async fn wait(&self) -> Result<NodeDescription, Failure> {
+    async fn wait_until_ready(&self) -> Result<NodeDescription, Failure> {
         let deadline = Instant::now() + self.timeout;
         // Keep the previous error, because the deadline may cut the final attempt short.
         let mut last_failure = Failure::new("no node responded");

@@ -94,7 +94,7 @@ impl RevokeArgs {
         let known = client.layouts().await.map_err(Failure::new)?;
         let running = client.status().await.map(|status| status.non_members);
         let others = running.as_deref().unwrap_or_default();
-        let revoked = self.resolve(&client, &known, others).await?;
+        let revoked = self.resolve_revocations(&client, &known, others).await?;
         if revoked.nodes().next().is_none() && self.name != OPERATOR {
             let kind = match self.kind {
                 Some(RevocationTarget::Token) => Some(CredentialKind::Token),
@@ -140,7 +140,7 @@ impl RevokeArgs {
     }
 
     /// Resolves the name to the revocations to send, without modifying the cluster.
-    async fn resolve(
+    async fn resolve_revocations(
         &self,
         client: &Client,
         known: &NodeLayoutStatus,
@@ -158,7 +158,7 @@ impl RevokeArgs {
                 }
                 listed.revoke_client(name, next_generation);
             }
-            _ => listed = self.look_up(client).await?,
+            _ => listed = self.access_table_revocations(client).await?,
         }
         let pending = listed.without(&before);
         let mut is_repeated = pending != listed || before.client(name) > 0;
@@ -173,7 +173,7 @@ impl RevokeArgs {
         }
 
         let nodes = match self.kind {
-            None | Some(RevocationTarget::Node) => self.nodes(known, running)?,
+            None | Some(RevocationTarget::Node) => self.matching_node_ids(known, running)?,
             Some(_) => BTreeSet::new(),
         };
         if !nodes.is_empty() && !revoked.is_empty() {
@@ -210,7 +210,7 @@ impl RevokeArgs {
     async fn check_certificate(&self, client: &Client) -> Result<(), Failure> {
         let name = &self.name;
         AccessTable::check_name(name).map_err(Failure::Usage)?;
-        let warning = match self.look_up(client).await {
+        let warning = match self.access_table_revocations(client).await {
             Ok(found) if found.client(name) > 0 => return Ok(()),
             Ok(found) if !found.is_empty() => {
                 return Err(Failure::Usage(format!(
@@ -228,7 +228,7 @@ impl RevokeArgs {
 
     /// Returns the revocations for all access table entries with this name. Entries already marked
     /// as revoked are included, so that rerunning the command completes an interrupted revocation.
-    async fn look_up(&self, client: &Client) -> Result<Revocations, Failure> {
+    async fn access_table_revocations(&self, client: &Client) -> Result<Revocations, Failure> {
         let client = client.for_commands();
         let mut found = access::read_table(&client).await;
         if found.is_err() {
@@ -244,17 +244,17 @@ impl RevokeArgs {
                  node"
             ))
         })?;
-        Ok(table.revocations_of(&self.name))
+        Ok(table.build_revocation_list(&self.name))
     }
 
     /// Returns the ids of all current, former and enrolled nodes with this name.
-    fn nodes(
+    fn matching_node_ids(
         &self,
         known: &NodeLayoutStatus,
         running: &[NonMember],
     ) -> Result<BTreeSet<NodeId>, Failure> {
         let file = self.cluster.file()?;
-        let enrolled = quorate_server::enrolled(file.parent().unwrap_or(Path::new("")));
+        let enrolled = quorate_server::enrolled_nodes(file.parent().unwrap_or(Path::new("")));
         // The operator may lack permission to read the CA directory.
         let enrolled = enrolled.unwrap_or_default();
         let past = known.history.iter().flat_map(|past| &past.nodes);

@@ -13,7 +13,8 @@ use super::server::environment;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// A node responds within a second, or within three seconds of its start.
+/// How long to wait for the node to respond to the marker file. A node normally responds within a
+/// second, or within three seconds of its start.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -57,7 +58,7 @@ impl CreateClusterArgs {
                 file.display()
             )));
         }
-        submit(&node, StartMarker::Found, "created the cluster", format)
+        submit_marker(&node, StartMarker::Found, "created the cluster", format)
     }
 }
 
@@ -65,18 +66,19 @@ impl ForceStartArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let node = first_node(&self.config)?;
         let success = "was force-started";
-        submit(&node, StartMarker::ForceStart, success, format)
+        submit_marker(&node, StartMarker::ForceStart, success, format)
     }
 }
 
-/// Loads the configuration of the first node in the file. Its colocated nodes follow its lead.
+/// Loads the configuration of the first node in the file. The machine's other nodes follow that
+/// node's decision to start.
 fn first_node(path: &Path) -> Result<NodeConfig, Failure> {
     let nodes = NodeConfig::load_all(path, environment(), BTreeMap::new());
     Ok(nodes.map_err(Failure::new)?.remove(0))
 }
 
-/// Writes the marker, and reports the node's response.
-fn submit(
+/// Writes the start marker file for the node, and reports the node's response.
+fn submit_marker(
     node: &NodeConfig,
     marker: StartMarker,
     success: &str,

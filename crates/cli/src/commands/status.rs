@@ -90,7 +90,7 @@ impl StatusArgs {
         }
         match format {
             Format::Json => output::json(&overview)?,
-            Format::Table => show(&overview, self.nodes)?,
+            Format::Table => print_overview(&overview, self.nodes)?,
         }
         if self.check && !overview.warnings.is_empty() {
             return Err(Failure::Reported);
@@ -115,12 +115,12 @@ fn check_restart(mut overview: Overview, format: Format) -> Result<(), Failure> 
     }
 }
 
-fn machines(overview: &Overview) -> MachineMap {
+fn machine_map(overview: &Overview) -> MachineMap {
     MachineMap::new(overview.nodes.iter().map(|n| (&*n.name, &*n.machine)))
 }
 
-fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
-    let is_grouped = machines(overview).are_shared();
+fn print_overview(overview: &Overview, each_node: bool) -> Result<(), Failure> {
+    let is_grouped = machine_map(overview).has_multi_node_machine();
     if is_grouped && !overview.warnings.is_empty() {
         output::warnings(&overview.warnings)?;
         output::line("")?;
@@ -179,7 +179,7 @@ fn background_task_lines(nodes: &[NodeOverview]) -> Vec<String> {
     by_kind
         .values()
         .filter_map(|tasks| slowest_task_line(tasks))
-        .chain(gc_backlog(nodes))
+        .chain(gc_backlog_line(nodes))
         .collect()
 }
 
@@ -207,7 +207,7 @@ fn slowest_task_line(tasks: &[(&MaintenanceProgress, &str)]) -> Option<String> {
 }
 
 /// Describes the node with the oldest garbage collection backlog, if it is at least one second old.
-fn gc_backlog(nodes: &[NodeOverview]) -> Option<String> {
+fn gc_backlog_line(nodes: &[NodeOverview]) -> Option<String> {
     let ages = nodes.iter().filter_map(|node| {
         let seconds = node.reported.as_ref()?.maintenance.gc_backlog_seconds?;
         (seconds > 0).then_some((seconds, &node.name))
@@ -229,13 +229,13 @@ impl Columns {
             .regions
             .iter()
             .partition(|region| region.state == RegionState::Unreachable);
-        let machines = machines(overview);
+        let machines = machine_map(overview);
         let listed_nodes = overview
             .nodes
             .iter()
             .filter(|node| reachable.iter().any(|region| region.name == node.region));
         let mut members = group_in_order(listed_nodes, |node| &node.machine);
-        if machines.are_shared() {
+        if machines.has_multi_node_machine() {
             let with_warnings: BTreeSet<&str> = overview
                 .warnings
                 .iter()
@@ -251,12 +251,12 @@ impl Columns {
         }
         let members = group_in_order(members.concat(), |node| {
             if by_machine {
-                (&node.machine, node.state.word())
+                (&node.machine, node.state.display_name())
             } else {
                 (&node.name, "")
             }
         });
-        let members = members.iter().map(|nodes| row(nodes));
+        let members = members.iter().map(|nodes| member_row(nodes));
         let regions = unreachable
             .into_iter()
             .map(|region| unreachable_region_row(region, overview));
@@ -268,7 +268,7 @@ impl Columns {
             }
         });
         let non_members = non_members.iter().map(|nodes| non_member_row(nodes));
-        let rows: Vec<[String; HEADINGS.len()]> = if machines.are_shared() {
+        let rows: Vec<[String; HEADINGS.len()]> = if machines.has_multi_node_machine() {
             regions.chain(members).chain(non_members).collect()
         } else {
             members.chain(regions).chain(non_members).collect()
@@ -319,7 +319,7 @@ fn name_and_address(count: usize, name: &str, address: &str) -> (String, String)
 }
 
 /// Returns the row for one or more nodes with the same machine and state.
-fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
+fn member_row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     let first = nodes[0];
     let report: Vec<&ReportedStatus> = nodes.iter().flat_map(|node| &node.reported).collect();
     let sum = |field: fn(&ReportedStatus) -> u64| report.iter().copied().map(field).sum::<u64>();
@@ -336,7 +336,7 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
                 humantime::format_duration(Duration::from_secs(round_to_largest_unit(uptime_s)));
             format!("up {}", since.to_string().replace(' ', ""))
         }
-        _ => first.state.word().to_owned(),
+        _ => first.state.display_name().to_owned(),
     };
     let (name, address) = name_and_address(nodes.len(), &first.name, &first.quic);
     let weight: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();

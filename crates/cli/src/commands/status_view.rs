@@ -25,7 +25,7 @@ const ALTERNATIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The cluster status according to one node.
 pub(super) struct StatusView {
-    /// A client that sends its requests to that node.
+    /// A client that sends its requests to the node that reported this view.
     pub(super) client: Client,
     pub(super) status: ClusterStatus,
     /// The names of the nodes that responded in other views, and are therefore running.
@@ -42,7 +42,7 @@ impl StatusView {
             return Ok(best);
         }
         let mut queries = FuturesUnordered::new();
-        for address in best.alternatives() {
+        for address in best.alternative_addresses() {
             let node = ClusterArgs {
                 config: cluster.config.clone(),
                 endpoints: vec![address],
@@ -97,7 +97,7 @@ impl StatusView {
 
     /// Returns the addresses of a sample of the members that did not respond. They are on different
     /// machines and spread across the layout, because neighbours tend to fail together.
-    fn alternatives(&self) -> Vec<String> {
+    fn alternative_addresses(&self) -> Vec<String> {
         let layout = self.client.layout();
         let mut machines = BTreeSet::new();
         let mut addresses = Vec::new();

@@ -69,7 +69,7 @@ impl VerifyArgs {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let work = |item| {
-                compare(
+                verify_file(
                     client.clone(),
                     self.bucket.clone(),
                     item,
@@ -118,7 +118,7 @@ impl VerifyArgs {
 }
 
 /// Reads a file's key, with retries, and compares the value with the file.
-async fn compare(
+async fn verify_file(
     client: Client,
     bucket: String,
     item: LoadedFile,
@@ -137,7 +137,7 @@ async fn compare(
             Ok(None) => break Some("absent".to_owned()),
             Ok(Some(fetched)) => {
                 break match &fetched.siblings[..] {
-                    [only] => difference(&item.data, &only.value.data),
+                    [only] => describe_difference(&item.data, &only.value.data),
                     // An import that retried a put may have left equal siblings.
                     siblings if siblings.iter().all(|s| s.value.data == item.data) => None,
                     siblings => Some(format!(
@@ -161,7 +161,7 @@ async fn compare(
 }
 
 /// Describes the difference between a file and its stored value. `None` if they are equal.
-fn difference(file: &[u8], value: &[u8]) -> Option<String> {
+fn describe_difference(file: &[u8], value: &[u8]) -> Option<String> {
     let expected = blake3::hash(file);
     let found = blake3::hash(value);
     if expected == found {

@@ -12,7 +12,7 @@ use crate::options::{condition_options, context_option, write_options};
 use crate::requests::{RequestBuilder, impl_request, unexpected_response};
 use crate::writes::PutRequest;
 
-/// An atomic put of several siblings. Await it to get a context that covers only them.
+/// An atomic put of several siblings. Await it to get a context that covers only those siblings.
 #[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
 pub struct RestoreRequest {
@@ -22,7 +22,7 @@ pub struct RestoreRequest {
 #[doc(hidden)]
 impl Bucket {
     /// Describes, creates, updates or drops the bucket, and returns its resulting properties. After
-    /// a drop, these belong to the bucket's next generation.
+    /// a drop, the returned properties belong to the bucket's next generation.
     pub async fn manage(&self, action: BucketAction) -> Result<BucketDescription, Error> {
         let bucket = self.name.clone();
         let request = Request::Bucket(BucketRequest { bucket, action });

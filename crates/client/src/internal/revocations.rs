@@ -114,7 +114,7 @@ impl Client {
             let request = request.clone();
             tasks.spawn(async move {
                 let mut response = query(&endpoint, &node, &request).await;
-                // A client that revokes itself loses its connection.
+                // A client that revokes its own certificate loses its connection.
                 if matches!(response, Err(RevocationFetchError::Closed(_))) {
                     response = query(&endpoint, &node, &request).await;
                 }

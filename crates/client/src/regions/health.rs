@@ -21,8 +21,9 @@ use super::rejection_cause::{RejectionCause, RequestClass};
 /// The minimum time between two rounds of probes.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The number of missed probe rounds in one second. The detector counts rounds instead of time, so
-/// that a client stall is not mistaken for a region failure.
+/// The number of missed probe rounds (one second's worth) after which a region is unreachable. The
+/// detector counts rounds instead of time, so that a client stall is not mistaken for a region
+/// failure.
 const PROBE_ROUNDS: u32 = 10;
 
 /// How long rejections must last to count as sustained, and the interval between half-open
@@ -201,7 +202,8 @@ impl RegionHealth {
         RejectionPattern::Intermittent
     }
 
-    /// Starts an outage, because another region has served a request that this one keeps rejecting.
+    /// Marks this region as down, because another region has served a request that this region
+    /// keeps rejecting.
     pub(super) fn record_served_elsewhere(&mut self, request: &Request, now: Instant) {
         let class = RequestClass::for_request(request);
         let index = self

@@ -56,7 +56,8 @@ impl DefaultLocalRegion {
         } else if self == DefaultLocalRegion::Nearest {
             return Ok(None);
         }
-        // `first` is `None` if the layout lists that node under a different address.
+        // Fall back to the responding node's region if the layout does not list the first
+        // endpoint's address.
         let reached = layout.node(reached).map(|node| &node.region);
         Ok(first.or(reached).cloned())
     }

@@ -49,7 +49,7 @@ pub(crate) type RegionName = Arc<str>;
 /// A client's region and failover settings.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionPolicy {
-    /// The client's local region. `None` for the nearest.
+    /// The client's local region, or `None` to use the nearest region.
     pub(crate) region: Option<String>,
     /// Whether the client may fail over from its local region.
     pub(crate) allows_failover: bool,
@@ -103,7 +103,7 @@ struct Region {
     contact: Option<NodeId>,
     /// The lowest RTT sample, because load can only inflate a sample.
     round_trip: Option<Duration>,
-    /// Whether the next measurement may make this the client's local region.
+    /// Whether the next RTT sample may make this region the client's local region.
     may_be_nearest: bool,
     /// A round-robin index into `nodes`, so that successive probes go to different nodes.
     probes: usize,
@@ -495,7 +495,8 @@ impl Regions {
         })
     }
 
-    /// Returns whether the driver must start calling [`Regions::tick`], and assumes that it does.
+    /// Returns whether the driver must start calling [`Regions::tick`]. If so, records that ticking
+    /// has started.
     pub(crate) fn start_ticking(&mut self) -> bool {
         let starts = !self.is_ticking && self.needs_ticks();
         self.is_ticking |= starts;

@@ -82,12 +82,12 @@ impl RequestClass {
         })
     }
 
-    /// Returns whether a success in this class proves that the region has the resource that it
-    /// lacked for `rejected`.
+    /// Returns whether a successful request of this class proves that the region has regained the
+    /// resource (`cause`) whose lack made it reject the `rejected` class.
     ///
-    /// Any bucket counts, because one unavailable key is not a region outage. The successful
-    /// request must need the resource, however: a region without a quorum still serves `r=one`, and
-    /// one with full disks still serves deletes.
+    /// A success in any bucket counts, because one unavailable key is not a region outage. The
+    /// successful request must need the resource, however: a region without a quorum still serves
+    /// `r=one`, and a region with full disks still serves deletes.
     pub(super) fn proves_recovery(&self, cause: RejectionCause, rejected: &RequestClass) -> bool {
         let writes_as_much = self.writes >= rejected.writes && self.adds_data >= rejected.adds_data;
         let needs_resource = match cause {
@@ -106,7 +106,7 @@ fn adds_data(action: &Action) -> bool {
     match action {
         Action::Put(_) => true,
         Action::Lock(operation) => matches!(operation, LockOperation::Acquire { .. }),
-        Action::Change(change) => operations(change).any(|operation| operation.adds()),
+        Action::Change(change) => decode_operations(change).any(|operation| operation.adds()),
         Action::Delete | Action::Expire(_) => false,
     }
 }
@@ -119,14 +119,15 @@ fn stores_timestamp(action: &Action) -> bool {
                 .is_some_and(|expiry| expiry != ExpirySpec::Unlimited)
         }),
         Action::Change(change) => {
-            change.lifetime.is_some() || operations(change).any(|operation| operation.assigns())
+            change.lifetime.is_some()
+                || decode_operations(change).any(|operation| operation.assigns_register())
         }
         Action::Expire(_) => true,
         Action::Delete | Action::Lock(_) => false,
     }
 }
 
-fn operations(change: &Change) -> impl Iterator<Item = Operation> {
+fn decode_operations(change: &Change) -> impl Iterator<Item = Operation> {
     change
         .operations
         .iter()

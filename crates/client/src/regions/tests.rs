@@ -144,7 +144,7 @@ impl World {
 
     /// Rejects a put in `eu` until the client stops retrying it there. Returns the final decision
     /// and the elapsed time.
-    fn reject(&mut self, rejections: &[Rejection]) -> (RetryDecision, Duration) {
+    fn reject_until_decided(&mut self, rejections: &[Rejection]) -> (RetryDecision, Duration) {
         let began = self.now;
         loop {
             match self
@@ -154,7 +154,8 @@ impl World {
                 RetryDecision::Retry => self.run(200, &[]),
                 other => return (other, self.now - began),
             }
-            // This read needs no quorum, no disk space and no clock.
+            // This success must not end the rejection streak, because the read needs no quorum,
+            // disk space or accurate clock.
             self.regions.record_success("eu", &get_from_one_replica());
         }
     }
@@ -187,7 +188,10 @@ impl World {
     fn failed_over_by(rejection: Rejection) -> World {
         let mut world = World::in_eu(true);
         let elsewhere = RetryDecision::TryRegion("us".into());
-        assert_eq!(world.reject(&[rejection]), (elsewhere, 1_000 * MS));
+        assert_eq!(
+            world.reject_until_decided(&[rejection]),
+            (elsewhere, 1_000 * MS)
+        );
         assert_eq!(world.region(), "eu");
         world
             .regions
@@ -283,7 +287,10 @@ fn sustained_rejections_cause_a_failover_until_a_half_open_request_succeeds() {
             if &*world.regions.route(&put(), world.now) == "eu" {
                 half_open += 1;
                 let at_once = (RetryDecision::TryRegion("us".into()), Duration::ZERO);
-                assert_eq!(world.reject(std::slice::from_ref(&rejection)), at_once);
+                assert_eq!(
+                    world.reject_until_decided(std::slice::from_ref(&rejection)),
+                    at_once
+                );
             }
         }
         assert_eq!((half_open, world.take_failover_reasons().len()), (30, 1));
@@ -313,7 +320,7 @@ fn overload_and_quorums_beyond_a_local_majority_cause_no_failover() {
         let mut world = World::in_eu(true);
         for _ in 0..30 {
             assert_eq!(
-                world.reject(&rejections),
+                world.reject_until_decided(&rejections),
                 (RetryDecision::Fail, Duration::ZERO)
             );
             world.run(100, &[]);
@@ -342,7 +349,10 @@ fn a_key_without_replicas_fails_while_the_region_serves_other_keys() {
 #[test]
 fn client_never_switches_regions_if_failover_is_disabled() {
     let mut world = World::in_eu(false);
-    assert_eq!(world.reject(&[FULL]), (RetryDecision::Fail, Duration::ZERO));
+    assert_eq!(
+        world.reject_until_decided(&[FULL]),
+        (RetryDecision::Fail, Duration::ZERO)
+    );
     world.mark_eu_overdue();
     for node in EU {
         world.regions.record_dial_failure(NodeId(node));
@@ -482,7 +492,7 @@ fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
     let mut world = World::in_eu(true);
     for _ in 0..3 {
         assert_eq!(
-            world.reject(&[FULL]).0,
+            world.reject_until_decided(&[FULL]).0,
             RetryDecision::TryRegion("us".into())
         );
     }

@@ -13,10 +13,11 @@ use crate::base::wire::{decode_versioned, encode_versioned};
 /// that was read, so a removal subtracts that sum and preserves later increments.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CausalContext {
-    /// The dot ranges of the values or items that were read. Counters are in `sums` instead.
+    /// The dot ranges of the values or items that the client has read. For counters, the context
+    /// uses `sums` instead.
     pub(crate) dots: DotSet,
     pub(crate) sums: TotalVersions,
-    /// The latest timestamp that was read.
+    /// The latest last-writer-wins timestamp that the client has read.
     pub(crate) latest: Timestamp,
 }
 
@@ -36,7 +37,7 @@ impl From<DotSet> for CausalContext {
 impl CausalContext {
     /// Creates a context that covers the dot ranges of these values.
     #[must_use]
-    pub fn of<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
+    pub fn from_siblings<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
         let mut dots = DotSet::new();
         for value in values {
             dots.insert_range(value.range);
@@ -44,13 +45,13 @@ impl CausalContext {
         dots.into()
     }
 
-    /// The latest timestamp that was read.
+    /// Returns the latest last-writer-wins timestamp that the client has read.
     #[must_use]
     pub fn latest(&self) -> Timestamp {
         self.latest
     }
 
-    /// Whether the write with this dot was read. Always false for increments.
+    /// Whether the client has read the write with this dot. Always false for counter increments.
     #[must_use]
     pub fn has(&self, dot: Dot) -> bool {
         self.dots.contains(dot)
@@ -61,7 +62,7 @@ impl CausalContext {
         self.dots == other.dots && self.sums == other.sums
     }
 
-    /// Whether nothing was read.
+    /// Whether the context is empty, because the client has read nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.dots.is_empty() && self.sums.is_empty()

@@ -5,7 +5,8 @@ use quorate_causal::Expiry;
 /// The expiry time that a write sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ExpiryUpdate {
-    /// In milliseconds since the Unix epoch. `None` if the value does not expire.
+    /// The new expiry time, in milliseconds since the Unix epoch. `None` if the value does not
+    /// expire.
     pub at_ms: Option<u64>,
     /// How the update treats the value's current expiry time.
     pub rule: ExpiryRule,
@@ -26,10 +27,10 @@ pub enum ExpiryRule {
 /// When a CRDT expires, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CrdtExpiry {
-    /// When its last item expires. `None` if an item does not expire.
+    /// When the CRDT's last item expires. `None` if any item never expires.
     pub at_ms: Option<u64>,
-    /// When its first item expires, if that is earlier. Items have different expiry times if
-    /// several nodes have created the value concurrently.
+    /// When the CRDT's first item expires, if that is before `at_ms`. Items have different expiry
+    /// times if several nodes have created the value concurrently.
     pub partial_ms: Option<u64>,
 }
 
@@ -60,7 +61,7 @@ pub(crate) fn latest_expiry_ms(ends: impl Iterator<Item = Option<u64>>) -> Optio
 }
 
 impl ExpiryUpdate {
-    /// Whether the result depends on the value's current expiry time.
+    /// Whether applying this update requires the value's current expiry time.
     pub(crate) fn needs_current_expiry(self) -> bool {
         self.rule != ExpiryRule::Set
     }

@@ -6,7 +6,8 @@ use quorate_causal::{DotSet, Record, Sibling};
 
 /// Inspects the payloads of one value kind. The default methods suit payloads without metadata.
 pub(crate) trait Format {
-    /// Whether a payload only removes other values.
+    /// Whether a payload has no data of its own and only removes other values, like a delete
+    /// marker.
     fn is_removal(&self, _payload: &[u8]) -> bool {
         false
     }
@@ -27,8 +28,8 @@ pub(crate) trait Format {
         None
     }
 
-    /// Strips the data from an expired value's payload, if a replica may do so without
-    /// confirmation.
+    /// Strips the data from an expired value's payload, if a replica may do so before the other
+    /// replicas confirm the expiry.
     fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
         None
     }

@@ -49,25 +49,26 @@ pub trait CollectionIndex: Debug + Send {
     fn memory_bytes(&self) -> usize;
 }
 
-/// An equivalence class of items that a mutator distinguishes only by name and timestamp.
+/// An equivalence class of collection items. The delta mutator distinguishes the items of one class
+/// only by name and timestamp.
 pub(crate) trait ItemClass: Copy + Ord {
     /// The index keys of a sibling. `None` if it cannot be indexed.
-    fn keys_of(sibling: &Sibling) -> Option<ItemKeys<Self>>;
+    fn index_keys(sibling: &Sibling) -> Option<ItemKeys<Self>>;
 }
 
 /// The index keys of one item.
 pub(crate) struct ItemKeys<C> {
     pub(crate) class: C,
     pub(crate) name: Option<Bytes>,
-    /// `Timestamp::default()` if the item has no timestamp.
+    /// The item's last-writer-wins timestamp, or `Timestamp::default()` if it has none.
     pub(crate) timestamp: Timestamp,
 }
 
-/// The live dots of a record, by name and by class.
+/// An index of a record's live dots, by item name and by item class.
 #[derive(Debug)]
 pub(crate) struct ItemIndex<C> {
     by_name: BTreeSet<(Bytes, Dot)>,
-    /// No class is empty.
+    /// The items of each class, ordered by timestamp. Invariant: no class is empty.
     by_class: BTreeMap<C, BTreeSet<(Timestamp, Dot)>>,
 }
 
@@ -77,7 +78,7 @@ impl<C: ItemClass> ItemIndex<C> {
         let mut names = Vec::new();
         let mut classes: BTreeMap<C, Vec<_>> = BTreeMap::new();
         for sibling in record.live() {
-            let keys = C::keys_of(sibling)?;
+            let keys = C::index_keys(sibling)?;
             let dot = sibling.range.dot;
             names.extend(keys.name.map(|name| (name, dot)));
             classes
@@ -97,7 +98,7 @@ impl<C: ItemClass> ItemIndex<C> {
     /// See [`CollectionIndex::update`].
     pub(crate) fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
         for sibling in &diff.old {
-            let keys = C::keys_of(sibling)?;
+            let keys = C::index_keys(sibling)?;
             let dot = sibling.range.dot;
             if let Some(name) = keys.name {
                 self.by_name.remove(&(name, dot));
@@ -109,9 +110,9 @@ impl<C: ItemClass> ItemIndex<C> {
             }
         }
         for dot in diff.delta.live().iter().map(|sibling| sibling.range.dot) {
-            // Take the name from the record, because a slice of the delta would pin a network
-            // buffer.
-            let keys = C::keys_of(record.find(dot)?)?;
+            // Take the item's name from the record. The name in the delta shares memory with a
+            // network buffer, which the index would pin.
+            let keys = C::index_keys(record.find(dot)?)?;
             self.by_name.extend(keys.name.map(|name| (name, dot)));
             self.by_class
                 .entry(keys.class)
@@ -121,19 +122,19 @@ impl<C: ItemClass> ItemIndex<C> {
         Some(())
     }
 
-    /// The items with exactly this name.
+    /// Returns the dots of the items with exactly this name.
     pub(crate) fn with_name(&self, name: &Bytes) -> impl Iterator<Item = Dot> {
-        self.starting_at(name)
+        self.entries_from_name(name)
             .map_while(move |(other, dot)| (other == name).then_some(*dot))
     }
 
-    /// The items whose names have this prefix.
+    /// Returns the dots of the items whose names have this prefix.
     pub(crate) fn with_prefix(&self, prefix: &Bytes) -> impl Iterator<Item = Dot> {
-        self.starting_at(prefix)
+        self.entries_from_name(prefix)
             .map_while(|(name, dot)| name.starts_with(prefix).then_some(*dot))
     }
 
-    fn starting_at(&self, name: &Bytes) -> impl Iterator<Item = &(Bytes, Dot)> {
+    fn entries_from_name(&self, name: &Bytes) -> impl Iterator<Item = &(Bytes, Dot)> {
         let least = Dot {
             actor: Actor(0),
             counter: 0,
@@ -141,7 +142,7 @@ impl<C: ItemClass> ItemIndex<C> {
         self.by_name.range((name.clone(), least)..)
     }
 
-    /// Each class with its items, latest timestamp first.
+    /// Iterates over the item classes, each with the dots of its items, latest timestamp first.
     pub(crate) fn classes(&self) -> impl Iterator<Item = (C, impl Iterator<Item = Dot>)> {
         self.by_class
             .iter()

@@ -8,7 +8,8 @@ use crate::base::rules::ValueSemantics;
 use crate::base::write::{Change, NextDot, Write, WriteContext};
 
 /// The number of operations on a record that triggers indexing. Building an index costs as much as
-/// several unindexed operations, which is wasted on a record that is evicted after one or two.
+/// several unindexed operations, so it would not pay off for a record that is evicted from the
+/// cache after one or two operations.
 const OPERATIONS_UNTIL_INDEXED: u8 = 4;
 
 /// The index of one record, built once the record is used repeatedly. Pass each change of the

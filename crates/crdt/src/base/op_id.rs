@@ -38,7 +38,7 @@ impl OpId {
     ///
     /// # Errors
     /// If the text is empty or too long.
-    pub fn of(text: &str) -> Result<Self, OpIdError> {
+    pub fn parse(text: &str) -> Result<Self, OpIdError> {
         if text.is_empty() || text.len() > OP_ID_BYTES_MAX {
             return Err(OpIdError(text.len()));
         }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn any_string_is_valid_and_uuid_v7_has_a_timestamp() {
-        let parse = |text: &str| OpId::of(text).unwrap();
+        let parse = |text: &str| OpId::parse(text).unwrap();
         let first = parse("0190f3a2-7b1c-7def-8123-456789abcdef");
         assert_eq!(first.made_ms(), Some(0x0190_f3a2_7b1c));
         assert_eq!(parse("0190F3A2-7B1C-7DEF-8123-456789ABCDEF"), first);
@@ -108,7 +108,7 @@ mod tests {
         );
         assert_eq!(parse("order 17"), parse("order 17"));
         assert_ne!(parse("order 17"), parse("order 18"));
-        assert_eq!(OpId::of(""), Err(OpIdError(0)));
-        assert_eq!(OpId::of(&"x".repeat(129)), Err(OpIdError(129)));
+        assert_eq!(OpId::parse(""), Err(OpIdError(0)));
+        assert_eq!(OpId::parse(&"x".repeat(129)), Err(OpIdError(129)));
     }
 }

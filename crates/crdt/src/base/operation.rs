@@ -96,8 +96,8 @@ const INCREMENT_WITH_MAX: u8 = 9;
 const REDIS: u8 = 10;
 
 impl Operation {
-    /// Whether the coordinator must first perform a quorum read. Bounded increments need one, as do
-    /// removals without a causal context.
+    /// Whether the coordinator must perform a quorum read before this operation. Bounded increments
+    /// need such a read, as do removals without a causal context.
     #[must_use]
     pub fn needs_read(&self, has_context: bool) -> bool {
         self.is_bounded() || (!has_context && self.removes())
@@ -130,7 +130,8 @@ impl Operation {
         }
     }
 
-    /// Returns the name of the bucket kind that a command requires. `None` for other operations.
+    /// Returns the name of the bucket kind that a Redis command requires. `None` for other
+    /// operations.
     #[must_use]
     pub fn required_bucket_kind(&self) -> Option<&'static str> {
         matches!(self, Operation::Redis(_)).then_some("redis")
@@ -215,21 +216,21 @@ impl Operation {
 
     /// Whether the operation increments a counter.
     #[must_use]
-    pub fn counts(&self) -> bool {
+    pub fn increments_counter(&self) -> bool {
         match self {
             Operation::Increment(_) | Operation::BoundedIncrement { .. } => true,
-            Operation::Update { update, .. } => update.values().any(Operation::counts),
-            Operation::Redis(command) => command.counts(),
+            Operation::Update { update, .. } => update.values().any(Operation::increments_counter),
+            Operation::Redis(command) => command.increments_counter(),
             _ => false,
         }
     }
 
     /// Whether the operation assigns a register, and therefore stores a last-writer-wins timestamp.
     #[must_use]
-    pub fn assigns(&self) -> bool {
+    pub fn assigns_register(&self) -> bool {
         match self {
             Operation::Assign(_) | Operation::Redis(_) => true,
-            Operation::Update { update, .. } => update.values().any(Operation::assigns),
+            Operation::Update { update, .. } => update.values().any(Operation::assigns_register),
             _ => false,
         }
     }
@@ -256,7 +257,7 @@ impl Operation {
             | (Kind::Counter, Operation::Increment(_) | Operation::BoundedIncrement { .. })
             | (Kind::Set, Operation::Change { .. })
             | (Kind::Map, Operation::Update { .. }) => true,
-            // Here, `remove` names fields.
+            // On a map, `Change` is valid only for removing fields.
             (Kind::Map, Operation::Change { add, .. }) => add.is_empty(),
             _ => false,
         }
@@ -264,11 +265,11 @@ impl Operation {
 
     /// Returns the number of elements and fields in the operation, at all nesting levels.
     #[must_use]
-    pub fn named(&self) -> usize {
+    pub fn item_count(&self) -> usize {
         match self {
             Operation::Change { add, remove } => add.len() + remove.len(),
             Operation::Update { update, remove } => {
-                let nested: usize = update.values().map(Operation::named).sum();
+                let nested: usize = update.values().map(Operation::item_count).sum();
                 update.len() + remove.len() + nested
             }
             Operation::Redis(command) => command.arguments().len().max(1),
@@ -341,7 +342,8 @@ impl Operation {
         }
     }
 
-    /// Decodes one operation. `remaining` is the unused part of [`NAMED_MAX`].
+    /// Decodes one operation. `remaining` is how many more elements and fields [`NAMED_MAX`]
+    /// allows.
     fn read(
         reader: &mut Reader<'_>,
         depth: usize,
@@ -396,7 +398,7 @@ impl Operation {
 }
 
 /// Reads the length of a list whose entries take at least `entry_bytes_min` bytes each, and deducts
-/// it from `remaining`.
+/// the length from `remaining`, the allowance for elements and fields.
 fn read_count(
     reader: &mut Reader<'_>,
     entry_bytes_min: usize,

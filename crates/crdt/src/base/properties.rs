@@ -7,26 +7,27 @@ use crate::base::write::{Action, Write};
 pub struct KindProperties {
     /// The name of the kind, as users write it.
     pub name: &'static str,
-    /// Concurrent values are kept as siblings. A put without a context replaces only the values on
-    /// its coordinator, so a stale coordinator affects the result.
+    /// Whether concurrent values are kept as siblings. A put without a context replaces only the
+    /// values on its coordinator, so a stale coordinator affects the result.
     pub has_siblings: bool,
-    /// A value is a collection of items that clients update individually.
+    /// Whether a value is a collection of items that clients update individually.
     pub has_items: bool,
-    /// Timestamps resolve conflicts, so every write stores one. Deletes and expired values also
-    /// shadow older writes that arrive late.
+    /// Whether timestamps resolve conflicts, so that every write stores one. Deletes and expired
+    /// values then also shadow older writes that arrive late.
     pub is_ordered_by_time: bool,
-    /// Updates are commands with replies, and a get may carry read-only commands. Each write
-    /// receives a [random number](crate::WriteContext::random).
+    /// Whether updates are commands with replies. If so, a get may carry read-only commands, and
+    /// each write receives a [random number](crate::WriteContext::random).
     pub has_commands: bool,
-    /// All writes, and the reads that precede them, are routed to the first replica in their
-    /// region. They never wait for another region.
+    /// Whether all writes, and the reads that precede them, are routed to the first replica in
+    /// their region. Such requests never wait for another region.
     pub is_exclusive: bool,
-    /// A write may set any expiry time, even one beyond the maximum TTL.
+    /// Whether a write may set any expiry time, even one beyond the maximum TTL.
     pub allows_any_expiry: bool,
-    /// Replicas must confirm that a value has expired before one of them deletes its data. See
-    /// `without_confirmed_data`.
+    /// Whether replicas must confirm that a value has expired before one of them deletes its data.
+    /// See `without_confirmed_data`.
     pub confirms_expiry: bool,
-    /// Clients of this kind often rely on key eviction, so a node warns if many keys have no TTL.
+    /// Whether clients of this kind often rely on key eviction, as in a cache. If so, a node warns
+    /// when many keys have no TTL.
     pub expects_eviction: bool,
 }
 
@@ -54,25 +55,25 @@ impl KindProperties {
 
     /// Whether a record may contain hidden metadata that a node must prune.
     #[must_use]
-    pub fn is_pruned(self) -> bool {
+    pub fn needs_pruning(self) -> bool {
         !self.has_siblings
     }
 
-    /// Whether a node with a skewed clock rejects all writes that are routed to it as the first
-    /// replica.
+    /// Whether a write owner, the first replica to which writes are routed, rejects all those
+    /// writes while its clock is skewed.
     #[must_use]
     pub fn owner_needs_accurate_clock(self) -> bool {
         self.is_exclusive && self.is_ordered_by_time
     }
 
-    /// Whether an action runs commands.
+    /// Whether a write with this action runs Redis commands.
     #[must_use]
     pub fn runs_commands(self, action: &Action) -> bool {
         self.has_commands && matches!(action, Action::Change(_))
     }
 
-    /// Whether an action retains values that its pre-read returned. The vnode must then already
-    /// have all of them, or be able to accept them.
+    /// Whether an action retains values that the read before the write returned. The writing vnode
+    /// must then already have all those values, or be able to accept them.
     #[must_use]
     pub fn retains_pre_read_values(self, action: &Action) -> bool {
         self.has_items || matches!(action, Action::Expire(_))

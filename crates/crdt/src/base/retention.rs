@@ -7,7 +7,7 @@
 /// fallback: one day, in milliseconds. An item that arrives after that is resurrected.
 pub const DEFERRED_RETENTION_MS: u64 = 86_400_000;
 
-/// The remaining number and size of metadata items of one category that a record may keep.
+/// How many more metadata items of one category a record may keep, and their remaining total size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetentionBudget {
     items: usize,

@@ -54,14 +54,14 @@ pub trait ValueSemantics: Debug + Sync {
     }
 
     /// Returns the dots of the client-visible values or items. Empty if the key has no value.
-    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
+    fn visible_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
 
     /// Returns the causal context for a response that contains the whole record.
     fn context(&self, record: &Record) -> Result<CausalContext, DecodeError>;
 
     /// Whether a record has a client-visible value.
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
-        Ok(!self.shown_dots(record, now_ms)?.is_empty())
+        Ok(!self.visible_dots(record, now_ms)?.is_empty())
     }
 
     /// Whether the value is unchanged since a client read `context`. The default suits opaque
@@ -72,19 +72,19 @@ pub trait ValueSemantics: Debug + Sync {
         context: &CausalContext,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
-        let visible = self.shown_dots(record, now_ms)?;
+        let visible = self.visible_dots(record, now_ms)?;
         Ok(visible.iter().all(|dot| context.has(*dot)))
     }
 
-    /// Whether an expiry update is a no-op. The default suits opaque values, each of which has its
-    /// own expiry time.
+    /// Whether an expiry update would leave the record's expiry time unchanged. The default
+    /// implementation suits opaque values, each of which has its own expiry time.
     fn keeps_expiry(
         &self,
         record: &Record,
         new: ExpiryUpdate,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
-        let visible = self.shown_dots(record, now_ms)?;
+        let visible = self.visible_dots(record, now_ms)?;
         let mut values = visible.iter().filter_map(|dot| record.find(*dot));
         Ok(values.all(|value| new.is_noop_for(value.expiry.at_ms())))
     }
@@ -113,7 +113,7 @@ pub trait ValueSemantics: Debug + Sync {
 
     /// Returns a delta that prunes the record, to be applied only if all replicas have the same
     /// values. Empty if there is nothing to prune, or if the record is malformed.
-    fn dispensable(&self, _record: &Record, _now_ms: u64) -> Record {
+    fn pruning_delta(&self, _record: &Record, _now_ms: u64) -> Record {
         Record::new()
     }
 
@@ -124,13 +124,13 @@ pub trait ValueSemantics: Debug + Sync {
         } else {
             now_ms
         };
-        let digest = Record::digest_of(record, hidden_ms)?;
+        let digest = Record::decode_digest(record, hidden_ms)?;
         let record = Record::decode(&Bytes::copy_from_slice(record))?;
         Ok(self.has_value(&record, now_ms)?.then_some(digest))
     }
 }
 
-/// Derived behaviour that all kinds share.
+/// Helper methods that all value kinds share, built on the trait's methods.
 impl dyn ValueSemantics {
     /// Removes expired values from a record, because clients must not see them.
     pub fn hide_expired(&self, record: &mut Record, now_ms: u64) {
@@ -181,7 +181,7 @@ pub struct RecordView {
 /// The content of a [`RecordView`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum VisibleValue {
-    /// At least one value, in ascending order of the dots.
+    /// One or more opaque values, in ascending dot order.
     Whole(Vec<OpaqueValue>),
     /// A CRDT, and when it expires.
     Crdt(Value, CrdtExpiry),
@@ -190,10 +190,10 @@ pub enum VisibleValue {
 /// A value that the store does not interpret, and that a put replaces as a whole.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpaqueValue {
-    /// The dot of the write that stored it.
+    /// The dot of the write that stored the value.
     pub dot: Dot,
     /// The value, as encoded by the client's write.
     pub payload: Bytes,
-    /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
+    /// When the value expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_ms: Option<u64>,
 }

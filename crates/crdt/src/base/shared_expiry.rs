@@ -12,7 +12,8 @@ use crate::base::write::{NextDot, WriteContext};
 /// The stored expiry time of one value. Concurrent updates create siblings, and the greatest expiry
 /// time wins.
 pub(crate) struct SharedExpiry<'a> {
-    /// Identifies the value. Each of the value's items stores this name too.
+    /// The value's incarnation id, which distinguishes it from earlier and later values of the key.
+    /// Each of the value's items stores this id too.
     name: ExpiryTime,
     stored: Vec<&'a Sibling>,
 }
@@ -36,9 +37,9 @@ impl<'a> SharedExpiry<'a> {
     }
 
     /// Returns a sibling that stores the expiry time `new`. A primary updates the existing sibling.
-    /// A fallback adds a new one, because the primaries may delete the existing one before the hint
-    /// arrives.
-    pub(crate) fn store(
+    /// A fallback adds a new sibling, because the primaries may delete the existing one before the
+    /// fallback's hint arrives.
+    pub(crate) fn build_sibling(
         &self,
         new: ExpiryTime,
         inputs: WriteContext<'_>,
@@ -50,11 +51,11 @@ impl<'a> SharedExpiry<'a> {
         Sibling {
             range: updated.map_or_else(next_dot, |sibling| sibling.range),
             payload: Bytes::new(),
-            expiry: Expiry::of_value(self.name, new, since_ms),
+            expiry: Expiry::for_whole_value(self.name, new, since_ms),
         }
     }
 
-    /// Adds the other siblings that the actor of `dot` has stored to `removed`.
+    /// Adds to `removed` all other expiry times that the actor of `dot` has stored for this value.
     pub(crate) fn remove_superseded(&self, dot: Dot, removed: &mut DotSet) {
         for range in self.stored.iter().map(|sibling| sibling.range) {
             if range.dot.actor == dot.actor && range.dot != dot {

@@ -12,7 +12,7 @@ use quorate_causal::{Actor, DecodeError, Dot, Reader, Sibling, put_varint};
 
 use crate::base::wire::{put_i128, read_i128};
 
-/// The size limit of all totals of one key.
+/// The size limit of all counter shards (totals) of one key, in bytes.
 pub const TOTALS_BYTES_MAX: usize = 8 << 20;
 
 /// Returns the size that a total or another metadata item counts toward its budget.
@@ -43,7 +43,8 @@ impl ActorTotal {
         ActorTotal { sum, ..self }
     }
 
-    /// Returns the first dot of the total that is stored under `dot`. It identifies the total.
+    /// Returns the dot of the total's first increment, which identifies the total. `dot` is the dot
+    /// under which the total is currently stored.
     pub(crate) fn first_dot(self, dot: Dot) -> Dot {
         let counter = self.began;
         Dot { counter, ..dot }
@@ -73,10 +74,10 @@ impl ActorTotal {
     }
 }
 
-/// One version of a total: a number, or the item that stores it.
+/// One version of an actor's running total. `T` is the sum, or the item that stores the sum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TotalVersion<T = i128> {
-    /// The counter of the last dot in the sum.
+    /// The dot counter of the last increment that the sum includes.
     pub(crate) through: u64,
     pub(crate) sum: T,
 }

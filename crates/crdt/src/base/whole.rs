@@ -21,7 +21,7 @@ pub(crate) fn expire(
 ) -> Result<Change, WriteError> {
     let mut merged = inputs.read.clone();
     merged.merge(inputs.own);
-    let visible = rules.shown_dots(&merged, inputs.now_ms)?;
+    let visible = rules.visible_dots(&merged, inputs.now_ms)?;
     if visible.is_empty() {
         return Ok(Change::default());
     }

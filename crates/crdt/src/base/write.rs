@@ -64,17 +64,18 @@ pub struct OperationBatch {
     pub expiry: Option<ExpiryUpdate>,
 }
 
-/// The replicas with which the writing vnode is in sync. Any other replica may hold an unknown
-/// duplicate of an operation, which would count twice once the original's id is dropped.
+/// Which replicas the writing vnode is in sync with. Any other replica may have counted a retry of
+/// an operation too, and the operation would count twice once its id is dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncState {
-    /// The vnode is partitioned or may have missed writes. It keeps expired ids up to their budget.
+    /// The vnode is partitioned or may have missed writes. It keeps expired operation ids, up to
+    /// their size budget.
     Behind,
-    /// In sync with a majority of its region. The vnode drops the expired ids of the totals that it
-    /// increments.
+    /// The vnode is in sync with a majority of its region. It drops the expired operation ids of
+    /// the counter totals that it increments.
     Majority,
-    /// In sync with all replicas. The vnode also drops the expired ids of other totals of the same
-    /// counters, and those of removed counters.
+    /// The vnode is in sync with all replicas. It also drops the expired operation ids of other
+    /// actors' totals in the same counters, and those of removed counters.
     All,
 }
 
@@ -83,16 +84,17 @@ pub enum SyncState {
 pub struct WriteContext<'a> {
     /// The record of the vnode that creates the dots.
     pub own: &'a Record,
-    /// The merged result of the pre-read. Empty if there was none.
+    /// The merged result of the quorum read before the write (the pre-read). Empty if there was
+    /// none.
     pub read: &'a Record,
     /// Whether the delta must include the removals that the pre-read found, because the client's
     /// response depends on them.
     pub must_carry_read: bool,
-    /// Whether the write is conditional. The condition has already been checked against these
-    /// records.
+    /// Whether the write is conditional. The caller has already checked the condition against `own`
+    /// and `read`.
     pub is_conditional: bool,
-    /// Every dot that this vnode has ever seen, on any key, including adopted dots. Empty on a
-    /// fallback.
+    /// The dot clock: every dot that this vnode has seen on any key, including dots adopted from
+    /// other replicas' clocks. Empty on a fallback.
     pub clock: &'a dyn DotView,
     /// Whether the vnode is on a fallback. A fallback adds a new expiry time instead of updating
     /// the existing one, which the primaries may delete before the hint arrives.
@@ -104,8 +106,8 @@ pub struct WriteContext<'a> {
     pub sync_state: SyncState,
     /// The wall-clock time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// A random number for kinds that have commands. It distinguishes values that different nodes
-    /// create in the same millisecond.
+    /// A random number for value kinds that run commands. It distinguishes values that different
+    /// nodes create in the same millisecond.
     pub random: u16,
     /// The lower bound of a new timestamp, in milliseconds since the Unix epoch, so that the
     /// timestamp is later than everything the client has seen. 0 for no bound.
@@ -140,22 +142,22 @@ impl<'a> WriteContext<'a> {
 /// Limits for the value of one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Maximum number of siblings after a put, and their maximum total size in bytes.
+    /// Maximum number of siblings after a put.
     pub siblings_max: usize,
-    /// See [`Limits::siblings_max`].
+    /// Maximum total size of the siblings after a put, in bytes.
     pub siblings_bytes_max: usize,
     /// Maximum number of visible elements and fields in a collection. Some operations, such as
     /// removals, scan all of them.
     pub items_max: usize,
-    /// Maximum size of these items and their field paths, in bytes.
+    /// Maximum size of a collection's visible items and their field paths, in bytes.
     pub bytes_max: usize,
-    /// The size of all per-actor totals and their resets above which increments are rejected, in
-    /// bytes.
+    /// Maximum size of a key's per-actor counter totals and their resets, in bytes. Above it,
+    /// increments are rejected.
     pub totals_bytes_max: usize,
-    /// The size of all unexpired operation ids above which new ones are rejected, in bytes.
+    /// Maximum size of a key's unexpired operation ids, in bytes. Above it, new ids are rejected.
     pub id_bytes_max: usize,
-    /// The number of operation ids in a full chunk, at least 1. Larger chunks increase the bytes
-    /// that an increment sends, and smaller ones the items that it scans.
+    /// The number of operation ids that are stored together in one chunk, at least 1. With larger
+    /// chunks, an increment replicates more bytes. With smaller chunks, it scans more items.
     pub chunk_ids_max: usize,
     /// Maximum size of an opaque value in bytes. It also applies to Redis values instead of
     /// `bytes_max`, because a Redis string may be as large as an opaque value.
@@ -167,9 +169,10 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The limits for restoring an oversized value. The caller must bound the size of the record.
+    /// Returns these limits, relaxed for restoring an oversized value. The caller must bound the
+    /// size of the record.
     #[must_use]
-    pub fn lifted(self) -> Limits {
+    pub fn for_oversized_restore(self) -> Limits {
         Limits {
             siblings_max: usize::MAX,
             siblings_bytes_max: usize::MAX,
@@ -185,8 +188,8 @@ impl Limits {
 }
 
 impl Default for Limits {
-    /// 10,000 items and 1 MiB in total. At that size, adding an element takes a few milliseconds.
-    /// Siblings are unlimited.
+    /// Limits a collection to 10,000 items and 1 MiB in total. At that size, adding an element
+    /// takes a few milliseconds. Siblings are unlimited.
     fn default() -> Self {
         Limits {
             siblings_max: usize::MAX,
@@ -214,7 +217,8 @@ pub struct Change {
     pub overwritten: Vec<Dot>,
     /// The replies to the Redis commands of the write, if it has any.
     pub replies: Vec<Reply>,
-    /// The steps [spent](quorate_redis::Budget::steps_spent) by these commands.
+    /// The CPU work that the Redis commands [consumed](quorate_redis::Budget::steps_spent), in
+    /// budget steps.
     pub steps: usize,
 }
 
@@ -230,7 +234,7 @@ impl From<Record> for Change {
 /// The items that [`ValueSemantics::trim`](crate::ValueSemantics::trim) has removed from a delta.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Omission {
-    /// The removed items.
+    /// The items that were omitted from the delta.
     pub items: Vec<Sibling>,
     /// A replica may merge the trimmed delta only if these dots are live in its record. This is the
     /// causal delta-merging condition of Almeida, Shoker and Baquero (2018).
@@ -272,7 +276,7 @@ pub enum WriteError {
     /// The field paths of the removed items are far larger than any value.
     #[error("removal too large: over {limit} bytes of field paths; split the request")]
     RemovalTooLarge {
-        /// The limit in bytes.
+        /// The maximum size of the field paths, in bytes.
         limit: usize,
     },
     /// A put to a last-writer-wins bucket does not have exactly one value.
@@ -283,7 +287,7 @@ pub enum WriteError {
     TooManySiblings {
         /// The resulting number of siblings.
         count: usize,
-        /// The limit.
+        /// The maximum number of siblings.
         limit: usize,
     },
     /// The siblings would have more than [`Limits::siblings_bytes_max`] bytes.
@@ -291,7 +295,7 @@ pub enum WriteError {
     SiblingsTooLarge {
         /// The resulting total size, in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum total size, in bytes.
         limit: usize,
     },
     /// The value would have more than [`Limits::items_max`] items.
@@ -299,7 +303,7 @@ pub enum WriteError {
     TooMany {
         /// The resulting number of items.
         count: usize,
-        /// The limit.
+        /// The maximum number of items.
         limit: usize,
     },
     /// The value would have more than [`Limits::bytes_max`] bytes.
@@ -307,7 +311,7 @@ pub enum WriteError {
     TooLarge {
         /// The resulting size, in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size, in bytes.
         limit: usize,
     },
     /// The unexpired operation ids exceed [`Limits::id_bytes_max`].
@@ -318,7 +322,7 @@ pub enum WriteError {
     TooManyIds {
         /// The size of the ids, in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size of the ids, in bytes.
         limit: usize,
     },
     /// The per-actor totals exceed [`Limits::totals_bytes_max`].
@@ -326,13 +330,13 @@ pub enum WriteError {
     TooManyTotals {
         /// The size of the totals, in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size of the totals, in bytes.
         limit: usize,
     },
-    /// The total would not fit into 64 bits.
+    /// The counter's value would not fit into 64 bits.
     #[error("counter overflow: the result exceeds 64 bits (current value {total})")]
     Overflow {
-        /// The current total.
+        /// The counter's current value.
         total: i128,
     },
     /// A bounded increment would violate its bound.
@@ -341,9 +345,9 @@ pub enum WriteError {
         describe_violation(*.bound)
     )]
     OutOfBounds {
-        /// The current total.
+        /// The counter's current value.
         total: i128,
-        /// The bound.
+        /// The bound that the increment would violate.
         bound: Bound,
     },
     /// The operation id is older than the retry window, so a duplicate could go undetected.
@@ -375,7 +379,7 @@ fn describe_violation(bound: Bound) -> String {
 }
 
 impl Write {
-    /// Whether the coordinator must first perform a quorum read.
+    /// Whether the coordinator must perform a quorum read before this write.
     #[must_use]
     pub fn needs_read(&self) -> bool {
         match &self.action {
@@ -391,7 +395,8 @@ impl Write {
         }
     }
 
-    /// Whether the write has a bounded increment, and removes nothing.
+    /// Whether the write has a bounded increment and removes nothing, so that its pre-read serves
+    /// only to check the bound.
     #[must_use]
     pub fn reads_only_for_bounds(&self) -> bool {
         let Action::Change(OperationBatch { operations, .. }) = &self.action else {
@@ -437,7 +442,7 @@ impl Write {
             Action::Put(values) => values.iter().any(|new| new.expiry.at_ms.is_some()),
             Action::Delete => false,
             Action::Change(change) => {
-                change.expiry.is_some() || change.operations.iter().any(Operation::assigns)
+                change.expiry.is_some() || change.operations.iter().any(Operation::assigns_register)
             }
             Action::Expire(_) => true,
         }
@@ -478,9 +483,9 @@ impl Write {
 
     /// Whether the write increments a counter.
     #[must_use]
-    pub fn counts(&self) -> bool {
+    pub fn increments_counter(&self) -> bool {
         match &self.action {
-            Action::Change(change) => change.operations.iter().any(Operation::counts),
+            Action::Change(change) => change.operations.iter().any(Operation::increments_counter),
             _ => false,
         }
     }

@@ -15,7 +15,7 @@ pub(super) fn apply(
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
-    let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.has_any());
+    let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.ever_had_ttl());
     let change = if has_expiry {
         expiry::change_with_ttl(kind, operations, context, inputs, next_dot)
     } else {

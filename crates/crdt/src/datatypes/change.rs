@@ -17,12 +17,12 @@ use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
 use crate::datatypes::limits::{
     Entry, check_totals, check_visible_size, evict_ids, expired_chunks,
 };
-use crate::datatypes::obsolete::oldest_removals;
-use crate::datatypes::targets::{covers, normalized};
+use crate::datatypes::obsolete::removals_over_budget;
+use crate::datatypes::targets::{covers, normalize_prefixes};
 use crate::datatypes::view::View;
 
-/// Deferred removals with the same targets are merged if they expire within this time of each
-/// other, in milliseconds: an hour.
+/// Deferred removals with the same targets are merged if their retention periods end at most this
+/// many milliseconds apart: an hour.
 const JOINED_MS: u64 = 3_600_000;
 
 /// A deferred removal of this size, excluding its targets, is not merged with later ones. Otherwise
@@ -44,8 +44,8 @@ impl<'a> WriteContext<'a> {
         self.own.live().iter().chain(others)
     }
 
-    /// Whether this vnode has seen a dot or has a tombstone for it. The dot must not be live
-    /// locally.
+    /// Whether this vnode has seen a dot or has a tombstone for it. Call this only for dots that
+    /// are not live in the local record.
     fn has_seen(self, dot: Dot) -> bool {
         let records = [self.own, self.read];
         self.clock.contains(dot) || records.iter().any(|r| r.tombstones().contains(dot))
@@ -101,10 +101,14 @@ pub(crate) fn change_items(
     plan.remove_superseded(&view, &mut removed);
     let deferred = plan.remove_observed(inputs, &view, context, &mut removed)?;
     if let Some(deferred) = &deferred {
-        removed.join(&oldest_removals(&merged, &view, deferred, |context| {
-            inputs.is_missing_observed_items(context)
-        })?);
-        // No later increment would prune the ids of a removed counter.
+        removed.join(&removals_over_budget(
+            &merged,
+            &view,
+            deferred,
+            |context| inputs.is_missing_observed_items(context),
+        )?);
+        // Drop the expired operation ids of removed counters here, because no later increment would
+        // prune them.
         if inputs.sync_state == SyncState::All {
             removed.join(&expired_chunks(&view, now_ms)?);
         }
@@ -112,13 +116,14 @@ pub(crate) fn change_items(
     plan.check(&view, &removed, limits)?;
     if operations.id.is_some() && !plan.counts.is_empty() {
         let ids_fit = evict_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
-        // Force pruning, which is the only way to free chunks that are pinned by a few retried ids.
+        // Force pruning, which is the only way to free id chunks that are pinned by a few
+        // long-lived ids of retried operations.
         if !ids_fit && inputs.sync_state == SyncState::Behind {
             inputs.sync_state = SyncState::Majority;
         }
     }
 
-    // Only a corrupt id chunk can fail the write after this point.
+    // After this point, the write can fail only if a chunk of operation ids is corrupt.
     let mut live = Vec::new();
     let item = |range: DotRange, payload: Bytes| Sibling {
         range,
@@ -141,7 +146,7 @@ pub(crate) fn change_items(
     }
     let mut delta = delta_of_increments(&plan.counts, operations, &view, inputs, next_dot)?;
     if let Some(deferred) = deferred {
-        live.extend(counter_items_of(&deferred, &view, &removed));
+        live.extend(counter_items_for_removal(&deferred, &view, &removed));
         let deferred = ItemPayload::Deferred(Box::new(deferred));
         live.push(item(next_dot(), ItemPath::root().payload(&deferred)));
     }
@@ -149,9 +154,14 @@ pub(crate) fn change_items(
     Ok(delta)
 }
 
-/// Returns the totals and id chunks to replicate with a removal. A replica that receives a total's
-/// removal also needs its ids, or it would count another actor's duplicate of a removed operation.
-fn counter_items_of(removal: &DeferredRemoval, view: &View<'_>, removed: &DotSet) -> Vec<Sibling> {
+/// Returns the counter totals and operation id chunks to replicate with a removal. A replica that
+/// receives a total's removal also needs the total's ids, or it would count another actor's
+/// duplicate of a removed operation.
+fn counter_items_for_removal(
+    removal: &DeferredRemoval,
+    view: &View<'_>,
+    removed: &DotSet,
+) -> Vec<Sibling> {
     let mut items = Vec::new();
     for (place, counter) in &view.counters {
         if !covers(&removal.targets, place) {
@@ -174,7 +184,7 @@ fn counter_items_of(removal: &DeferredRemoval, view: &View<'_>, removed: &DotSet
     items
 }
 
-/// Whether any id chunk contains the operation.
+/// Whether a counter has already counted the operation, meaning that an id chunk contains `id`.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
     view.counters
         .values()
@@ -192,13 +202,13 @@ pub(crate) fn updated_prefixes(kind: Kind, operations: &OperationBatch) -> Optio
         .counts
         .iter()
         .map(|count| Bytes::copy_from_slice(count.place.bytes()));
-    Some(normalized(counters.chain(plan.replaced).collect()))
+    Some(normalize_prefixes(counters.chain(plan.replaced).collect()))
 }
 
 /// The planned effects of a batch of operations, computed before any dot is created.
 #[derive(Default)]
 struct ChangePlan<'o> {
-    /// New elements and flags.
+    /// The payloads of the set elements and flags to add.
     payloads: BTreeSet<Bytes>,
     texts: Vec<(ItemPath, &'o str)>,
     counts: Vec<Increment>,
@@ -322,7 +332,7 @@ impl<'o> ChangePlan<'o> {
         {
             return Err(WriteError::Overflow { total: 0 });
         }
-        let removed = normalized(self.removed.clone());
+        let removed = normalize_prefixes(self.removed.clone());
         let counters = self.counts.iter().map(|count| &count.place);
         for place in counters.chain(self.texts.iter().map(|(place, _)| place)) {
             if covers(&removed, place.bytes()) {
@@ -355,7 +365,7 @@ impl<'o> ChangePlan<'o> {
 
     /// Adds all locally known items that the new items supersede to `removed` (rule R7).
     fn remove_superseded(&mut self, view: &View<'_>, removed: &mut DotSet) {
-        self.replaced = normalized(std::mem::take(&mut self.replaced));
+        self.replaced = normalize_prefixes(std::mem::take(&mut self.replaced));
         for (sibling, _) in &view.items {
             if covers(&self.replaced, &sibling.payload) {
                 removed.insert_range(sibling.range);
@@ -377,7 +387,7 @@ impl<'o> ChangePlan<'o> {
         if self.removed.is_empty() {
             return Ok(None);
         }
-        let targets = normalized(std::mem::take(&mut self.removed));
+        let targets = normalize_prefixes(std::mem::take(&mut self.removed));
         let mut removed_sums = Vec::new();
         let mut unmatched = context.cloned().unwrap_or_default();
         // Include items that are live in one record and removed in the other, because other

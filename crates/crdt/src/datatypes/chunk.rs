@@ -16,7 +16,7 @@ const ID_BYTES: usize = size_of::<u64>();
 pub(crate) struct IdempotencyRecord {
     /// The hash of the operation id.
     pub(crate) id: u64,
-    /// The counter of the dot under which the operation was counted.
+    /// The dot counter of the write that counted the operation.
     pub(crate) at: u64,
     pub(crate) amount: i64,
     /// The entry is retained at least until this time, in milliseconds since the Unix epoch.
@@ -26,10 +26,10 @@ pub(crate) struct IdempotencyRecord {
 /// A batch of idempotency records for one total, in ascending dot order. Never empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IdChunk<'a> {
-    /// The counter of the total's first dot.
+    /// The dot counter of the first increment in the chunk's total. It identifies that total.
     began: u64,
     ids: &'a [[u8; ID_BYTES]],
-    /// The other fields of each record, delta-encoded.
+    /// All fields of the idempotency records except their ids, delta-encoded.
     details: &'a [u8],
 }
 
@@ -53,7 +53,8 @@ impl<'a> IdChunk<'a> {
         }
     }
 
-    /// Consumes the rest of a payload. Only [`IdChunk::records`] validates the details.
+    /// Reads a chunk from the rest of a payload. The `details` are not validated until
+    /// [`IdChunk::records`] decodes them.
     pub(crate) fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let began = reader.varint()?;
         let count = reader.count(ID_BYTES)?;
@@ -152,7 +153,7 @@ pub(crate) fn repeated_ids(chunks: &[IdChunk<'_>]) -> BTreeMap<usize, BTreeSet<u
 
 /// A blocked Bloom filter (Putze et al., 2007): each id sets two bits of one word.
 struct BloomFilter {
-    /// The length is a power of two.
+    /// The filter's bits. The number of words is a power of two.
     words: Vec<u64>,
 }
 
@@ -163,7 +164,7 @@ impl BloomFilter {
         }
     }
 
-    /// Returns false if the id may have been inserted before.
+    /// Inserts an id. Returns false if it may have been inserted before.
     fn insert(&mut self, id: u64) -> bool {
         let (index, bits) = self.position(id);
         let is_new = self.words[index] & bits != bits;

@@ -16,7 +16,7 @@ use crate::datatypes::chunk::{IdChunk, IdempotencyRecord, repeated_ids};
 
 #[derive(Default, Debug)]
 pub(crate) struct Counter<'a> {
-    /// The sums of the totals.
+    /// The latest known sum of each actor's running total.
     pub(crate) totals: TotalVersions,
     /// The part of each total that was removed.
     pub(crate) removed: TotalVersions,
@@ -65,7 +65,7 @@ impl<'a> Counter<'a> {
     }
 
     /// Returns the id chunks of the total with this first dot, oldest first.
-    pub(crate) fn chunks_of(
+    pub(crate) fn id_chunks_for_total(
         &self,
         total: Dot,
     ) -> impl DoubleEndedIterator<Item = (&'a Sibling, IdChunk<'a>)> {
@@ -107,7 +107,8 @@ impl<'a> Counter<'a> {
 
     /// The operations that were counted more than once.
     fn duplicates(&self) -> Result<Vec<Copies>, DecodeError> {
-        // An actor checks its own ids before it counts, so a single total has no duplicates.
+        // An actor checks its own operation ids before it counts an increment, so duplicates exist
+        // only between different totals.
         let mut totals = self
             .chunks
             .iter()
@@ -128,7 +129,8 @@ impl<'a> Counter<'a> {
                         counter: record.at,
                         ..total
                     };
-                    // Two versions of an open chunk contain the same entry, under the same dot.
+                    // Key by dot, because two versions of an id chunk that is not full yet may
+                    // contain the same entry.
                     let copies = operations.entry(record.id).or_default();
                     copies.insert(dot, (record.amount, self.status(dot, total)));
                 }
@@ -143,14 +145,14 @@ impl<'a> Counter<'a> {
             _ if self.is_removed(began, dot.counter) => InclusionStatus::Removed,
             Some(total) if total.through >= dot.counter => InclusionStatus::Included,
             Some(_) => InclusionStatus::Pending,
-            // The total is gone, so it was removed completely, and all replicas have the removal.
+            // A missing total was removed completely, and all replicas have that removal.
             None => InclusionStatus::Removed,
         }
     }
 
     /// Returns the operations whose ids must be retained at `now_ms`. The id of a duplicated
     /// operation is retained while any replica may still count one of the duplicates. If `agreed`,
-    /// all replicas hold this same record, so only its duplicates matter.
+    /// all replicas hold the same record, so only the duplicates in that record matter.
     pub(crate) fn retained_operations(
         &self,
         agreed: bool,
@@ -169,7 +171,7 @@ impl<'a> Counter<'a> {
     }
 }
 
-/// See [`Counter::retained_operations`].
+/// The operations whose ids a counter must retain. See [`Counter::retained_operations`].
 pub(crate) struct RetainedOperations {
     now_ms: u64,
     duplicates: BTreeSet<Dot>,

@@ -16,8 +16,8 @@ use crate::datatypes::limits::charge;
 use crate::datatypes::visible::{items, unexpired, value_of};
 
 /// Computes the delta for a CRDT that has or receives an expiry time. Items that have expired
-/// locally are no longer part of the value. The delta also removes the [`expired_removals`] parts
-/// of the record.
+/// locally are no longer part of the value. The delta also removes the expired items that
+/// [`expired_removals`] selects.
 pub(crate) fn change_with_ttl(
     kind: Kind,
     operations: &OperationBatch,
@@ -33,11 +33,11 @@ pub(crate) fn change_with_ttl(
     let items = items(&visible);
     // Items have different expiry times if several nodes created the value concurrently.
     let latest = items.iter().max_by_key(|(item, end)| {
-        let has_ttl = item.expiry.has_any();
+        let has_ttl = item.expiry.ever_had_ttl();
         (end.unwrap_or(u64::MAX), has_ttl, item.value_name())
     });
-    // Each item names the value it belongs to, so it expires with that value even if it arrives
-    // after the key has received a new one.
+    // Each item stores the incarnation id (`name`) of its value, so it expires with that value even
+    // if it arrives after the key has received a new value.
     let name = match latest {
         Some((latest, _)) => latest.value_name(),
         None => {
@@ -45,7 +45,7 @@ pub(crate) fn change_with_ttl(
             ExpiryTime::new(first.map(|first| unique_first_expiry_ms(first, &all, now_ms)))
         }
     };
-    let expiry = Expiry::of_item(name);
+    let expiry = Expiry::for_item(name);
     // An increment normally continues its node's total, but starts a new one if that total has a
     // different expiry time. Otherwise a continuously used counter would never expire.
     let mut continued = inputs.own.live().to_vec();
@@ -69,7 +69,7 @@ pub(crate) fn change_with_ttl(
     } else {
         0
     };
-    // The node that created the previous value may have a fast clock.
+    // Cap the time, because the node that created the previous value may have a fast clock.
     let up_to_ms = up_to_ms.min(now_ms);
     let (mut removed, limits) = expired_removals(&all, inputs.limits, up_to_ms, now_ms);
     let mut change = change_items(kind, operations, own, context, limits, next_dot);
@@ -80,7 +80,8 @@ pub(crate) fn change_with_ttl(
     }
     let mut change = change?;
     if change.live().iter().all(|item| is_removal(&item.payload)) {
-        // A removal sets the expiry time of the remaining items. A retried increment does not.
+        // The delta adds no data. A removal still sets the expiry time of the remaining items, but
+        // a retried increment does not.
         if new_expiry.is_some_and(|new| new.rule != ExpiryRule::IfNew) && operations.id.is_none() {
             let mut remaining: Vec<&Sibling> = items.iter().map(|(item, _)| *item).collect();
             remaining.retain(|item| !change.tombstones().contains(item.range.dot));
@@ -108,7 +109,9 @@ pub(crate) fn change_with_ttl(
         }
         None => {
             let new = SharedExpiry::new(name, []);
-            let initial = expiry.has_any().then(|| new.store(name, inputs, next_dot));
+            let initial = expiry
+                .ever_had_ttl()
+                .then(|| new.build_sibling(name, inputs, next_dot));
             Record::from_parts(initial.into_iter().collect(), DotSet::new())
         }
     };
@@ -143,7 +146,7 @@ fn expired_removals(
     let mut removed = DotSet::new();
     let mut used = BTreeSet::new();
     let mut unused = Vec::new();
-    for (item, end) in all.ends().filter(|(s, _)| !s.is_expiry()) {
+    for (item, end) in all.live_with_deadlines().filter(|(s, _)| !s.is_expiry()) {
         if has_expired(end, up_to_ms) {
             removed.insert_range(item.range);
             continue;
@@ -153,7 +156,7 @@ fn expired_removals(
             charge(&mut limits, item);
         }
     }
-    for (expiry, end) in all.ends().filter(|(s, _)| s.is_expiry()) {
+    for (expiry, end) in all.live_with_deadlines().filter(|(s, _)| s.is_expiry()) {
         let name = expiry.value_name();
         if used.contains(&name) {
             continue;
@@ -177,7 +180,7 @@ fn unique_first_expiry_ms(first: u64, all: &Record, now_ms: u64) -> u64 {
         .expect("a record has fewer values")
 }
 
-/// Whether any sibling in the record belongs to the value with this name.
+/// Whether any sibling in the record belongs to the value whose incarnation id is `name`.
 fn is_used(all: &Record, name: ExpiryTime) -> bool {
     all.live().iter().any(|s| s.value_name() == name)
 }
@@ -195,7 +198,7 @@ fn expiry_delta(
     let visible = unexpired(all, inputs.now_ms);
     let mut live = Vec::new();
     let mut removed = DotSet::new();
-    let with_ttl = items.iter().filter(|item| item.expiry.has_any());
+    let with_ttl = items.iter().filter(|item| item.expiry.ever_had_ttl());
     let names: BTreeSet<ExpiryTime> = with_ttl.map(|item| item.value_name()).collect();
     for name in names {
         let stored = visible.expiries().filter(|s| s.value_name() == name);
@@ -203,26 +206,26 @@ fn expiry_delta(
         let current = shared.current().unwrap_or(name);
         let new = expiry.filter(|new| !new.is_noop_for(current.at_ms()));
         let time = new.map_or(current, |new| current.changed(new.at_ms));
-        // Without a stored expiry time, items expire at the initial one, which is their value's
-        // name.
+        // Without a stored expiry time, items expire at their value's initial one, which is also
+        // its incarnation id (`name`).
         if time == name && (inputs.is_fallback || shared.current().is_none()) {
             continue;
         }
-        let new = shared.store(time, inputs, next_dot);
+        let new = shared.build_sibling(time, inputs, next_dot);
         if inputs.is_fallback {
             shared.remove_superseded(new.range.dot, &mut removed);
         }
         live.push(new);
     }
-    let lacks_ttl = |item: &&Sibling| !item.expiry.has_any();
+    let lacks_ttl = |item: &&Sibling| !item.expiry.ever_had_ttl();
     if let Some(new) = expiry.filter(|new| !new.is_noop_for(None))
         && let Some(at_ms) = new.at_ms
         && items.iter().any(lacks_ttl)
     {
         let name = ExpiryTime::first_unused_name(|name| is_used(all, name));
         let time = ExpiryTime::default().changed(Some(at_ms));
-        live.push(SharedExpiry::new(name, []).store(time, inputs, next_dot));
-        // A replica that receives a total also needs its idempotency records.
+        live.push(SharedExpiry::new(name, []).build_sibling(time, inputs, next_dot));
+        // A replica that receives a counter total also needs the total's idempotency records.
         let parts = visible
             .live()
             .iter()
@@ -230,7 +233,7 @@ fn expiry_delta(
             .filter(lacks_ttl)
             .filter(|item| !is_removal(&item.payload));
         live.extend(parts.map(|item| Sibling {
-            expiry: Expiry::of_item(name),
+            expiry: Expiry::for_item(name),
             ..item.clone()
         }));
     }
@@ -258,7 +261,8 @@ pub(crate) fn expire(
         .iter()
         .any(|item| inputs.own.find(item.range.dot).is_none())
     {
-        // The client's response is built from this vnode's record, so add the items that it lacks.
+        // The client's response is built from this vnode's record, so add the items that the record
+        // lacks.
         change.merge(&visible);
     }
     Ok(change.into())

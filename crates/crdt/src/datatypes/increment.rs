@@ -19,7 +19,7 @@ use crate::datatypes::view::View;
 pub(super) struct Increment {
     pub(super) place: ItemPath,
     pub(super) by: i64,
-    /// The bounds of the result.
+    /// The bounds that the counter's new value must satisfy.
     pub(super) bounds: Vec<Bound>,
 }
 
@@ -28,7 +28,8 @@ impl Increment {
     pub(super) fn check(&self, view: &View<'_>, allows_overflow: bool) -> Result<(), WriteError> {
         let absent = Counter::default();
         let counter = view.counters.get(self.place.bytes()).unwrap_or(&absent);
-        // The exact value needs a pass over all ids, so compute it only where it matters.
+        // The exact value requires a pass over all operation ids, so start with an estimate and
+        // compute the exact value only if needed.
         let estimate = counter.sum_of_totals().unwrap_or(0);
         if self.bounds.is_empty() && i64::try_from(estimate.saturating_add(self.by.into())).is_ok()
         {
@@ -61,7 +62,8 @@ pub(super) fn delta_of_increments(
     } else {
         REMEMBERED_MS
     };
-    // The totals outlive their ids. With consecutive dots, they take one interval in a dot set.
+    // Counter totals outlive their id chunks, so give them consecutive dots, which take a single
+    // interval in a dot set.
     let total_dots: Vec<DotRange> = increments.iter().map(|_| next_dot()).collect();
     let absent = Counter::default();
     let mut delta = DeltaBuilder {
@@ -75,7 +77,7 @@ pub(super) fn delta_of_increments(
         delta.add(range, place.payload(&ItemPayload::Total(total)));
 
         let first_dot = total.first_dot(range.dot);
-        let chunks = counter.chunks_of(first_dot);
+        let chunks = counter.id_chunks_for_total(first_dot);
         delta.live.extend(chunks.map(|(item, _)| item.clone()));
         let Some(id) = operations.id else {
             continue;
@@ -102,7 +104,7 @@ pub(super) fn delta_of_increments(
 struct DeltaBuilder<'a> {
     inputs: WriteContext<'a>,
     live: Vec<Sibling>,
-    /// Takes precedence over `live`.
+    /// The dots that the delta removes. A dot that is also in `live` is removed too.
     removed: Vec<DotRange>,
 }
 
@@ -115,7 +117,8 @@ impl DeltaBuilder<'_> {
         });
     }
 
-    /// Removes and returns the total that the actor of `next` continues, or returns a new one.
+    /// Removes the existing counter total that the actor of `next` continues, and returns it.
+    /// Returns a new total if there is none.
     ///
     /// Only totals in the vnode's own record qualify, because another replica may have an older
     /// version.
@@ -137,20 +140,22 @@ impl DeltaBuilder<'_> {
         latest
     }
 
-    /// Removes the open chunk of a total, and returns the records for its replacement.
+    /// Removes a total's newest id chunk unless it is full, and returns the idempotency records for
+    /// the chunk that replaces it.
     fn reopen_chunk(
         &mut self,
         counter: &Counter<'_>,
         total: Dot,
     ) -> Result<Vec<IdempotencyRecord>, DecodeError> {
         let mut records = Vec::new();
-        if let Some((item, chunk)) = counter.chunks_of(total).next_back()
+        if let Some((item, chunk)) = counter.id_chunks_for_total(total).next_back()
             && chunk.ids().len() < self.inputs.limits.chunk_ids_max
         {
             self.removed.push(item.range);
             records = chunk.records()?;
         }
-        // Pruning visits all ids of the counter, so a busy counter does it once per chunk.
+        // Pruning visits all operation ids of the counter, so a busy counter prunes only once per
+        // chunk.
         let now_ms = self.inputs.now_ms;
         let expired = records
             .iter()
@@ -181,7 +186,8 @@ impl DeltaBuilder<'_> {
             }
             let mut survivors = chunk.records()?;
             survivors.retain(|record| retained.contains(dot.actor, record));
-            // A few retried or duplicated ids must not pin a whole chunk for a day, or forever.
+            // The ids of a few retried or duplicated operations must not pin a whole chunk for a
+            // day, or forever.
             let expires_soon = now_ms + 1..=now_ms + REMEMBERED_MS;
             let is_sparse = 2 * survivors.len() <= chunk.ids().len()
                 && !survivors

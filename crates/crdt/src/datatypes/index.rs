@@ -23,14 +23,14 @@ use crate::datatypes::visible::items;
 enum Class {
     /// Expiry times and deferred removals. A retention budget bounds their number.
     Metadata,
-    /// The idempotency records of the value with this [name](Sibling::value_name).
+    /// The idempotency records of the value with this [incarnation id](Sibling::value_name).
     Idempotency(ExpiryTime),
-    /// The other items of the value with this name.
+    /// All other items of the value with this incarnation id.
     Data(ExpiryTime),
 }
 
 impl ItemClass for Class {
-    fn keys_of(sibling: &Sibling) -> Option<ItemKeys<Self>> {
+    fn index_keys(sibling: &Sibling) -> Option<ItemKeys<Self>> {
         let mut timestamp = Timestamp::default();
         let class = if sibling.is_expiry() {
             Class::Metadata
@@ -45,7 +45,7 @@ impl ItemClass for Class {
                 _ => Class::Data(sibling.value_name()),
             }
         };
-        // A payload begins with the path of its item.
+        // Index items by their whole payload, which begins with the item's field path.
         let name = Some(sibling.payload.clone());
         Some(ItemKeys {
             class,
@@ -83,13 +83,13 @@ impl CollectionIndex for DataTypeIndex {
             return None;
         };
         let record = inputs.own;
-        // Retries and id evictions need the whole record.
+        // Retries, and writes that evict operation ids, need the whole record instead of the index.
         let is_retry = operations
             .id
             .is_some_and(|id| self.usage.ids.contains(&id.key));
         let exceeds_budget = self.usage.totals_bytes > inputs.limits.totals_bytes_max
             || (operations.id.is_some() && self.usage.id_bytes > inputs.limits.id_bytes_max);
-        if !inputs.read.is_empty() || is_retry || (exceeds_budget && write.counts()) {
+        if !inputs.read.is_empty() || is_retry || (exceeds_budget && write.increments_counter()) {
             return None;
         }
         let own = &self.project(record, &updated_prefixes(self.kind, operations)?);
@@ -144,8 +144,8 @@ impl DataTypeIndex {
         projection(record, &dots)
     }
 
-    /// Returns limits that give a projection the headroom that the full record is guaranteed to
-    /// have.
+    /// Returns the limits for a write to `projected`, a subset of the record's items. They leave
+    /// the subset only the headroom that the full record is guaranteed to have.
     fn limits_for(&self, projected: &Record, limits: Limits) -> Option<Limits> {
         let size = VisibleSize::after_write(&View::decode(projected).ok()?, &DotSet::new(), &[]);
         let used = self.usage.visible;
@@ -156,20 +156,21 @@ impl DataTypeIndex {
         })
     }
 
-    /// Whether the expiry rules can be evaluated on a projection. They cannot if they have to
-    /// remove expired items, give all items their first TTL, or look beyond a removed
-    /// representative.
+    /// Whether the expiry rules can be evaluated on a projection, a subset of the record's items.
+    /// The whole record is needed to remove expired items, to give all items their first TTL, or if
+    /// the item that represents a class in the projection was removed.
     fn can_evaluate_expiry(
         &self,
         projected: &Record,
         operations: &OperationBatch,
         now_ms: u64,
     ) -> bool {
-        if operations.expiry.is_none() && !projected.live().iter().any(|s| s.expiry.has_any()) {
+        if operations.expiry.is_none() && !projected.live().iter().any(|s| s.expiry.ever_had_ttl())
+        {
             return true;
         }
         if projected
-            .ends()
+            .live_with_deadlines()
             .any(|(s, end_ms)| !s.is_expiry() && has_expired(end_ms, now_ms))
         {
             return false;
@@ -191,19 +192,19 @@ impl DataTypeIndex {
 /// The record's budget usage and operation ids.
 #[derive(Debug, Default)]
 struct Usage {
-    /// An upper bound, because it includes hidden items and concurrent additions of the same
-    /// element.
+    /// An upper bound on the visible value's size. It also counts hidden items and concurrent
+    /// additions of the same element.
     visible: VisibleSize,
     totals_bytes: usize,
     id_bytes: usize,
-    /// The field path of each total.
+    /// The field path of each counter total.
     counters: Multiset<Vec<u8>>,
     ids: Multiset<u64>,
 }
 
 impl Usage {
     fn add(&mut self, sibling: &Sibling) {
-        // An expiry time has no payload.
+        // Skip siblings that store an expiry time, which have no payload to parse.
         let Ok(item) = parse(&sibling.payload) else {
             return;
         };
@@ -265,14 +266,14 @@ impl<T: Ord> Multiset<T> {
         self.0.contains_key(value)
     }
 
-    /// Returns whether this is the first occurrence.
+    /// Adds one occurrence of `value`. Returns whether it is the first.
     fn insert(&mut self, value: T) -> bool {
         let count = self.0.entry(value).or_default();
         *count += 1;
         *count == 1
     }
 
-    /// Returns whether this was the last occurrence.
+    /// Removes one occurrence of `value`. Returns whether it was the last.
     fn remove(&mut self, value: &T) -> bool {
         let count = self.0.get_mut(value).expect("the value was inserted");
         *count -= 1;

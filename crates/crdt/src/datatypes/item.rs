@@ -28,7 +28,7 @@ const TEXT: u8 = 18;
 const TOTAL: u8 = 19;
 const ID_CHUNK: u8 = 20;
 const DEFERRED: u8 = 21;
-// 22 is reserved for `lww` values, whose payloads have the same format byte.
+// Item type 22 is reserved for `lww` values, whose payloads have the same format byte.
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
@@ -50,9 +50,11 @@ pub(crate) enum ItemPayload<'a> {
 /// A removal that also applies to observed items which reach a replica only later.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct DeferredRemoval {
-    /// The removal is kept at least until this time, even if all replicas have it.
+    /// The removal is kept at least until this time, in milliseconds since the Unix epoch, even if
+    /// all replicas have it.
     pub(crate) until_ms: u64,
-    /// The payload prefixes to remove, in ascending order. None is a prefix of another.
+    /// The payload prefixes of the items to remove, in ascending order. No entry is a prefix of
+    /// another.
     pub(crate) targets: Vec<Bytes>,
     pub(crate) context: CausalContext,
 }
@@ -90,7 +92,8 @@ impl ItemPath {
         self.encode_item(TEXT, |_| {})
     }
 
-    /// Encodes an id chunk for the total whose first dot has the counter `began`.
+    /// Encodes a chunk of operation ids for the counter total whose first increment has the dot
+    /// counter `began`.
     pub(crate) fn id_chunk(&self, began: u64, records: &[IdempotencyRecord]) -> Bytes {
         self.encode_item(ID_CHUNK, |out| IdChunk::encode(began, records, out))
     }
@@ -134,7 +137,8 @@ fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
         if Kind::from_code(code).is_none() {
             return Ok((place, code, reader));
         }
-        // One more than the nesting depth of maps, for the item in the innermost map.
+        // `depth` may reach one more than the nesting depth of maps, because it includes the item
+        // in the innermost map.
         if depth > DEPTH_MAX {
             return Err(DecodeError::NotCanonical("map nesting too deep"));
         }
@@ -165,7 +169,7 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
     }
 }
 
-/// Decodes a payload only if it is an id chunk.
+/// Decodes a payload if it is a chunk of operation ids. Returns `None` for other items.
 pub(crate) fn id_chunk(payload: &[u8]) -> Option<IdChunk<'_>> {
     match split(payload) {
         Ok((_, ID_CHUNK, mut reader)) => IdChunk::read(&mut reader).ok(),

@@ -11,11 +11,11 @@ use crate::datatypes::counter::Counter;
 use crate::datatypes::item::{Item, ItemPayload, parse};
 use crate::datatypes::view::View;
 
-/// A chunk is charged at least this fraction of its size while it has any retained id. This bounds
-/// the record, even if each chunk has only one.
+/// While an id chunk has any retained operation id, at least its size divided by this number counts
+/// toward the budget. This bounds the record's size even if each chunk retains only one id.
 const SPARSE_CHUNK_DIVISOR: usize = 4;
 
-/// Deducts an item from its budget.
+/// Deducts an item's size from the limit for its category.
 pub(super) fn charge(limits: &mut Limits, item: &Sibling) {
     let (budget, bytes) = match parse(&item.payload).map(|item| item.content) {
         Ok(ItemPayload::Total(_)) => (&mut limits.totals_bytes_max, metadata_bytes(item)),
@@ -32,14 +32,14 @@ pub(super) fn charge(limits: &mut Limits, item: &Sibling) {
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     place: &'a [u8],
-    /// Empty unless the entry is an element of a set.
+    /// The set element's text. Empty for other entries.
     element: &'a str,
-    /// The size of its field path and its content.
+    /// The size of the entry's field path and content, in bytes.
     pub(super) bytes: usize,
 }
 
 impl<'a> Entry<'a> {
-    /// Returns `None` for metadata.
+    /// Returns the client-visible entry that an item stores, or `None` for a metadata item.
     pub(super) fn from_item(item: &Item<'a>) -> Option<Self> {
         match item.content {
             ItemPayload::Element(element) => Some(Entry {
@@ -150,7 +150,7 @@ pub(super) fn check_visible_size(
     Ok(())
 }
 
-/// Rejects increments once the totals and deferred removals exceed their budget.
+/// Rejects increments once the counter totals and deferred removals exceed their size budget.
 pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteError> {
     let size = view
         .items
@@ -169,8 +169,8 @@ pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteErr
     Ok(())
 }
 
-/// Adds the oldest expired chunks to `removed` if the ids exceed their budget. Returns whether the
-/// remaining chunks fit.
+/// Adds the oldest expired id chunks to `removed` if the operation ids exceed their size budget.
+/// Returns whether the remaining chunks fit.
 ///
 /// # Errors
 /// If the ids that must be retained exceed the budget on their own.
@@ -209,7 +209,7 @@ pub(super) fn evict_ids(
     Ok(size <= limit)
 }
 
-/// Returns the chunks of removed counters that have no retained id.
+/// Returns the id chunks of removed counters in which all operation ids have expired.
 pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, DecodeError> {
     let removed = view
         .counters
@@ -222,7 +222,7 @@ pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, Dec
 #[derive(Default)]
 struct IdCensus<'a> {
     retained_bytes: usize,
-    /// The chunks without any retained id, in the order in which they expired.
+    /// The id chunks without any retained operation id, in the order in which they expired.
     expired: Vec<(u64, &'a Sibling)>,
 }
 

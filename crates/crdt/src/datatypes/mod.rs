@@ -40,7 +40,7 @@ use crate::base::write::{
 use apply::apply;
 use index::DataTypeIndex;
 use view::View;
-use visible::{expiry_of, items, unexpired};
+use visible::{crdt_expiry, items, unexpired};
 
 /// The [`ValueSemantics`] of counters, sets and maps.
 #[derive(Debug)]
@@ -97,12 +97,12 @@ impl ValueSemantics for DataType {
             return Ok(None);
         };
         Ok(Some(RecordView {
-            content: VisibleValue::Crdt(value, expiry_of(&record)),
+            content: VisibleValue::Crdt(value, crdt_expiry(&record)),
             context: context(&record)?,
         }))
     }
 
-    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+    fn visible_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
         let record = unexpired(record, now_ms);
         if value_of(self.0, &record)?.is_none() {
             return Ok(Vec::new());
@@ -148,17 +148,17 @@ impl ValueSemantics for DataType {
     }
 
     fn index(&self, record: &Record) -> Option<Box<dyn CollectionIndex>> {
-        // An increment of a plain counter needs all its items.
+        // Do not index a plain counter, because an increment needs all its items anyway.
         if self.0 == Kind::Counter {
             return None;
         }
         Some(Box::new(DataTypeIndex::build(self.0, record)?))
     }
 
-    fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
+    fn pruning_delta(&self, record: &Record, now_ms: u64) -> Record {
         let mut obsolete = obsolete(record, true, now_ms).unwrap_or_default();
         if matches!(self.has_value(record, 0), Ok(false)) {
-            // A value that was deleted before it expired leaves its expiry time behind.
+            // Also prune the expiry time that remains when a value is deleted before it expires.
             for expiry in record.expiries() {
                 obsolete.insert_range(expiry.range);
             }

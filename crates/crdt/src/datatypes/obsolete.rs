@@ -67,7 +67,7 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
 ///
 /// # Errors
 /// If the record is not a valid counter, set or map.
-pub(crate) fn oldest_removals(
+pub(crate) fn removals_over_budget(
     record: &Record,
     view: &View<'_>,
     new: &DeferredRemoval,

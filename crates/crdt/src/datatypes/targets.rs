@@ -3,16 +3,18 @@
 use bytes::Bytes;
 
 /// Sorts the prefixes, and drops each prefix that begins with another one.
-pub(crate) fn normalized(mut targets: Vec<Bytes>) -> Vec<Bytes> {
+pub(crate) fn normalize_prefixes(mut targets: Vec<Bytes>) -> Vec<Bytes> {
     targets.sort();
     targets.dedup_by(|later, earlier| later.starts_with(earlier));
     targets
 }
 
-/// Whether a payload begins with one of these prefixes, which must come from [`normalized`].
+/// Whether a payload begins with one of these prefixes, which must come from
+/// [`normalize_prefixes`].
 pub(crate) fn covers(targets: &[Bytes], payload: &[u8]) -> bool {
     // The only candidate is the greatest target <= payload. Any target between a matching prefix
-    // and the payload would itself start with that prefix, so `normalized` would have dropped it.
+    // and the payload would itself start with that prefix, so `normalize_prefixes` would have
+    // dropped it.
     let up_to = targets.partition_point(|target| target[..] <= *payload);
     up_to > 0 && payload.starts_with(&targets[up_to - 1])
 }
@@ -23,7 +25,7 @@ mod tests {
 
     #[test]
     fn covers_matches_payloads_by_prefix() {
-        let targets = normalized(
+        let targets = normalize_prefixes(
             ["b", "abc", "ab", "ab", "abd", "d"]
                 .map(Bytes::from)
                 .to_vec(),

@@ -1,7 +1,8 @@
-//! Trims the sealed id chunks from a delta, because healthy replicas already have them.
+//! Trims full chunks of operation ids from a counter's delta, because healthy replicas already have
+//! them.
 //!
 //! *Invariant:* a replica that has a chunk also has the retained ids of all earlier chunks of the
-//! same total. So one dependency per total is enough.
+//! same counter total. The trimmed delta therefore needs only one dependency per total.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::datatypes::item::id_chunk;
 
 /// See [`ValueSemantics::trim`](crate::ValueSemantics::trim).
 pub(super) fn trim(delta: &mut Record, own: &Record) -> Omission {
-    // Maps each total whose open chunk has been seen to its newest omitted chunk.
+    // For each counter total whose newest chunk has been visited, the newest chunk that is omitted.
     let mut dependencies: BTreeMap<Dot, Option<Dot>> = BTreeMap::new();
     let mut omitted = Vec::new();
     let mut kept = Vec::new();

@@ -95,8 +95,8 @@ impl<'a> View<'a> {
                 }
                 _ => continue,
             };
-            // All items of a total have the same path, so each reset is checked against the first
-            // only.
+            // All items of a counter total have the same field path, so each reset is checked only
+            // against the first item.
             let first = resets.partition_point(|(total, _)| *total < began);
             let resets_of_total = resets[first..]
                 .iter_mut()
@@ -115,8 +115,8 @@ impl<'a> View<'a> {
 /// A value's deferred removals, indexed for repeated lookups.
 pub(crate) struct RemovalIndex<'v> {
     all: Vec<&'v DeferredRemoval>,
-    /// The union of the dots of all removals. Most live items are not in it, so one lookup is
-    /// usually enough.
+    /// The union of the dots that all deferred removals cover. Most live items are not in this set,
+    /// so one lookup usually rules out a removal.
     dots: DotSet,
 }
 

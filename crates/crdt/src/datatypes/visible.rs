@@ -123,17 +123,18 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
 /// Returns the visible items of a CRDT, each with its expiry time in milliseconds since the Unix
 /// epoch, or `None` if it never expires. Usually all items have the same expiry time.
 pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
-    // A removal may have arrived before the items that it removes.
+    // Exclude items covered by a deferred removal, which may have arrived before the items
+    // themselves.
     let removed = obsolete(record, false, 0).unwrap_or_default();
     record
-        .ends()
+        .live_with_deadlines()
         .filter(|(item, _)| is_client_visible(&item.payload) && !removed.contains(item.range.dot))
         .collect()
 }
 
 /// When the CRDT in this record expires.
-pub(crate) fn expiry_of(record: &Record) -> CrdtExpiry {
-    if !record.live().iter().any(|s| s.expiry.has_any()) {
+pub(crate) fn crdt_expiry(record: &Record) -> CrdtExpiry {
+    if !record.live().iter().any(|s| s.expiry.ever_had_ttl()) {
         return CrdtExpiry::default();
     }
     let items = items(record);

@@ -19,7 +19,7 @@ pub(super) struct Cell<'a> {
 pub(super) struct Assignment<'a> {
     pub(super) timestamp: Timestamp,
     pub(super) sibling: &'a Sibling,
-    /// `None` if a field was removed.
+    /// The assigned value. `None` if the write removed the field.
     pub(super) text: Option<&'a [u8]>,
 }
 
@@ -39,8 +39,8 @@ pub(super) fn fingerprint(dots: impl Iterator<Item = Dot>) -> u64 {
     .fold(0, u64::wrapping_add)
 }
 
-/// The SplitMix64 finalizer (Steele, Lea and Flood, 2014). It keeps counters with equal sums from
-/// colliding.
+/// The SplitMix64 finalizer (Steele, Lea and Flood, 2014). It keeps dot sets whose counters have
+/// equal sums from getting the same fingerprint.
 fn mix_bits(x: u64) -> u64 {
     let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -63,7 +63,7 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Records a version of a total, unless a later one is known.
+    /// Records a version of an actor's increment total, unless a later version is known.
     pub(super) fn add(&mut self, sum: StoredTotal<'a>) {
         let dot = sum.sibling.range.dot;
         let counter = sum.added.began;
@@ -73,7 +73,7 @@ impl<'a> Cell<'a> {
             .insert_if_newer(began, TotalVersion { through, sum });
     }
 
-    /// Returns the totals that apply to the latest assignment, in actor order.
+    /// Returns the per-actor increment totals that apply to the latest assignment, in actor order.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
         let timestamp = self.assigned_at();
         let sums = self.totals.iter().map(|(_, latest)| latest.sum);
@@ -132,7 +132,7 @@ impl<'a> Cell<'a> {
         };
         match text.as_deref().map_or(Ok(Decimal(0)), Decimal::parse) {
             Ok(start) => Some(start.plus(sum).to_string().into()),
-            // A non-numeric value was assigned concurrently.
+            // A non-numeric value was assigned concurrently, so ignore the increments.
             Err(_) => text,
         }
     }

@@ -5,11 +5,13 @@
 //! epoch adds a random step to the fraction, so that values created concurrently in two regions get
 //! different epochs, and do not share an expiry time.
 
-/// The number of bits in the fraction. An epoch then takes 9 bytes as a varint.
+/// The number of fractional bits in an epoch number. With this many, an epoch takes 9 bytes as a
+/// varint.
 const FRACTION_BITS: u32 = 21;
 
-/// The number of possible step sizes. At least 128 steps fit into a millisecond. With fewer, a hot
-/// key's epochs would run ahead of the clock and win over later writes from other regions.
+/// The number of distinct random amounts by which a new epoch can advance. At least 128 epochs then
+/// fit into a millisecond. If fewer did, a hot key's epochs would run ahead of the clock and win
+/// over later writes from other regions.
 const STEPS: u64 = 1 << 14;
 
 /// Returns a new epoch that starts at `now_ms`, or after `latest` if the clock is behind.
@@ -19,7 +21,7 @@ pub(super) fn after(latest: u64, now_ms: u64, random: u16) -> u64 {
         .saturating_add(1 + u64::from(random) % STEPS)
 }
 
-/// When an epoch began, in milliseconds since the Unix epoch.
+/// Returns the start time of a key's `epoch`, in milliseconds since the Unix epoch.
 pub(super) fn began_ms(epoch: u64) -> u64 {
     epoch >> FRACTION_BITS
 }

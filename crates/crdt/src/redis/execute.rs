@@ -11,7 +11,7 @@ use crate::base::expiry::ExpiryUpdate;
 use crate::base::operation::Operation;
 use crate::base::write::{Change, NextDot, OperationBatch, WriteContext, WriteError};
 
-pub(super) fn commands_of(batch: &OperationBatch) -> Vec<&KeyCommand> {
+pub(super) fn redis_commands(batch: &OperationBatch) -> Vec<&KeyCommand> {
     batch
         .operations
         .iter()
@@ -58,7 +58,8 @@ pub(super) fn limits(ttl: Option<ExpiryUpdate>, inputs: WriteContext<'_>) -> Val
     }
 }
 
-/// Runs the commands. The result has their replies and steps, but no delta yet.
+/// Runs the commands. The result has their replies and the CPU budget that they used, but no delta
+/// yet.
 ///
 /// A conditional write replays the commands of a script, which has already seen their replies. All
 /// commands run, the only reply is `OK`, and any error rejects the write for all its keys. In a
@@ -86,8 +87,8 @@ pub(super) fn run_commands(
     })
 }
 
-/// The delta for the changes that the commands have made to `buffer`. `all` is the whole record,
-/// while `state` may be that of a projection.
+/// Returns the delta for the changes that the commands have made to `buffer`. `all` is the whole
+/// record, while `state` may cover only the subset of items that an index selected.
 pub(super) fn delta(
     all: &Record,
     state: &State<'_>,
@@ -100,7 +101,7 @@ pub(super) fn delta(
     // The replies depend on removals in the local record or the pre-read, so the replicas that
     // acknowledge this write must store those removals too.
     let follows_read = inputs.must_carry_read && !change.is_empty();
-    // A client retries a delete if its outcome was unknown.
+    // A removal that finds nothing to remove may be a client's retry after an unknown outcome.
     let may_be_repeated = (change.is_empty() || state.has_nothing_to_delete())
         && commands
             .iter()
@@ -112,8 +113,8 @@ pub(super) fn delta(
             || (follows_read && !all.tombstones().is_empty())
             || state.has_delete_markers()
     };
-    // Other replicas may delete the data of a value whose extended expiry time only this replica
-    // knows.
+    // The pre-read may have found items that this replica lacks. Other replicas may delete their
+    // data if only this replica knows the extended expiry time.
     let is_missing_data = follows_read
         && inputs
             .read

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_causal::{Record, RecordDiff, Sibling};
 use quorate_redis::{Budget, KeyCommand, RedisValue, Reply, ValueBuffer};
 
-use super::execute::{commands_of, delta, limits, run_commands};
+use super::execute::{delta, limits, redis_commands, run_commands};
 use super::item::{Item, RedisItemPayload, totals_bytes};
 use super::state::State;
 use super::version;
@@ -18,11 +18,11 @@ use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projec
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext};
 
-/// A view with more stale names than this is dropped, because the replica evidently only merges
-/// writes and does not use the view.
+/// A materialized view with more stale fields or elements than this is dropped, because the replica
+/// evidently only merges writes and does not use the view.
 const STALE_NAMES_MAX: usize = 2048;
 
-/// The memory of a view's B-tree entry and allocations, per item, in bytes.
+/// The memory overhead per item of a materialized view, in bytes: its B-tree entry and allocations.
 const VIEW_ITEM_BYTES: usize = 160;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -40,7 +40,7 @@ enum Class {
 }
 
 impl ItemClass for Class {
-    fn keys_of(sibling: &Sibling) -> Option<ItemKeys<Self>> {
+    fn index_keys(sibling: &Sibling) -> Option<ItemKeys<Self>> {
         let unnamed = ItemKeys {
             class: Class::Metadata,
             name: None,
@@ -89,7 +89,7 @@ struct MaterializedView {
     value: RedisValue,
     /// The cached [`RedisValue::bytes`].
     bytes: usize,
-    /// The names for which `value` may differ from the record.
+    /// The names of the fields or elements for which `value` may differ from the record.
     stale: BTreeSet<Bytes>,
     /// The total size of the stale names, in bytes.
     stale_bytes: usize,
@@ -99,7 +99,7 @@ impl CollectionIndex for RedisIndex {
     fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
         if let Some(view) = &mut self.view {
             let changed = diff.old.iter().chain(diff.delta.live());
-            for name in changed.filter_map(|sibling| Class::keys_of(sibling)?.name) {
+            for name in changed.filter_map(|sibling| Class::index_keys(sibling)?.name) {
                 if view.stale.insert(Bytes::copy_from_slice(&name)) {
                     view.stale_bytes += name.len();
                 }
@@ -122,7 +122,7 @@ impl CollectionIndex for RedisIndex {
             return None;
         };
         let record = inputs.own;
-        let commands = commands_of(batch);
+        let commands = redis_commands(batch);
         if commands == [&KeyCommand::version()] {
             return None;
         }
@@ -150,9 +150,9 @@ impl CollectionIndex for RedisIndex {
             record: delta(record, &state, &buffer, &commands, inputs, next_dot),
             ..change
         });
-        // Undo the commands, because the replica may still reject the write.
+        // Undo the commands' effect on the view, because the replica may still reject the write.
         self.view =
-            MaterializedView::from_buffer(buffer).map(|view| view.refreshed(&names, &state));
+            MaterializedView::from_buffer(buffer).map(|view| view.refresh_entries(&names, &state));
         change
     }
 
@@ -163,7 +163,8 @@ impl CollectionIndex for RedisIndex {
         now_ms: u64,
         bytes_max: usize,
     ) -> Option<Vec<Reply>> {
-        // Nothing would undo the effect of a write command on the view.
+        // Accept only read-only commands, because nothing here would undo a write's effect on the
+        // view.
         if !commands.iter().all(KeyCommand::only_reads) {
             return None;
         }
@@ -193,8 +194,8 @@ impl RedisIndex {
         })
     }
 
-    /// Builds or refreshes the view, and moves it into a buffer for commands. `None` if the record
-    /// does not allow a view at `now_ms`.
+    /// Builds or refreshes the materialized view, and moves it into a buffer on which commands can
+    /// run. `None` if the record cannot be served from a view at `now_ms`.
     fn take_view(&mut self, record: &Record, now_ms: u64) -> Option<ValueBuffer> {
         let mut view = self.view.take();
         let stale = view
@@ -208,7 +209,7 @@ impl RedisIndex {
         Some(
             match view.filter(|view| view.value.type_name() == type_name) {
                 Some(view) => {
-                    let view = view.refreshed(&stale, &state);
+                    let view = view.refresh_entries(&stale, &state);
                     ValueBuffer::with_size(Some(view.value), view.bytes, end_ms, now_ms)
                 }
                 None => {
@@ -232,7 +233,7 @@ impl RedisIndex {
                 dots.insert(dot);
                 let name = record
                     .find(dot)
-                    .and_then(|sibling| Class::keys_of(sibling)?.name);
+                    .and_then(|sibling| Class::index_keys(sibling)?.name);
                 if let Some(name) = name.filter(|name| !names.contains(name)) {
                     dots.extend(self.items.with_name(&name));
                     if class != Class::Metadata {
@@ -244,8 +245,9 @@ impl RedisIndex {
         projection(record, &dots)
     }
 
-    /// The type of all items, given the state of a projection. `None` if they have several types,
-    /// if any may be hidden or expired, or if an epoch has no visible representative.
+    /// Returns the Redis type that all items share, given the state of a projection (a
+    /// representative subset of the items). `None` if the items have several types, if any may be
+    /// hidden or expired, or if an epoch has no visible item in the projection.
     fn sole_type(&self, projected: &State<'_>) -> Option<&'static str> {
         if projected.current().count() < projected.items.len() {
             return None;
@@ -262,7 +264,7 @@ impl RedisIndex {
             else {
                 continue;
             };
-            let expire_individually = has_end && projected.expiries_of(epoch).next().is_none();
+            let expire_individually = has_end && projected.epoch_expiries(epoch).next().is_none();
             if expire_individually
                 || !visible.contains(&epoch)
                 || *sole_type.get_or_insert(type_name) != type_name
@@ -284,8 +286,8 @@ impl MaterializedView {
         })
     }
 
-    /// Recomputes the entries with these names from a projection that includes them.
-    fn refreshed(mut self, names: &BTreeSet<Bytes>, projected: &State<'_>) -> Self {
+    /// Recomputes the fields or elements in `names` from a subset of the record that includes them.
+    fn refresh_entries(mut self, names: &BTreeSet<Bytes>, projected: &State<'_>) -> Self {
         for name in names {
             self.bytes -= self.value.remove_item(name);
         }

@@ -2,8 +2,9 @@
 //! marker.
 //!
 //! Each item belongs to an *epoch* of its key. The epoch number is stored in the sibling's expiry,
-//! as the name of the value ([`ExpiryTime::numbered`]), so all items of an epoch share one expiry
-//! time. The payload consists of a format byte, a type byte, the *low-water mark*, and the content.
+//! as the value's incarnation id ([`ExpiryTime::numbered`]), so all items of an epoch share one
+//! expiry time. The payload consists of a format byte, a type byte, the *low-water mark*, and the
+//! content.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, ExpiryTime, Reader, Sibling, put_varint};
@@ -14,10 +15,12 @@ use crate::base::timestamp::Timestamp;
 use crate::base::totals::metadata_bytes;
 use crate::base::wire::{put_i64, put_i128, read_i64, read_i128};
 
-/// The format of payloads. The items of counters, sets and maps have format 1.
+/// The format byte that begins each Redis payload. The items of counters, sets and maps have format
+/// 1.
 pub(crate) const FORMAT: u8 = 2;
 
-/// Sorts before all other types, so that merging with the complete item restores its data.
+/// The item type of an expired item whose data was deleted. It sorts before all other types, so
+/// that merging with the complete item restores the data.
 const NO_DATA: u8 = 0;
 const DELETE_MARKER: u8 = 1;
 const STRING: u8 = 2;
@@ -35,8 +38,8 @@ const LIST_ELEMENT: u8 = 11;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Item<'a> {
     pub(super) epoch: u64,
-    /// The writer knew that all epochs below this one had been deleted. 0 if it knew of no
-    /// deletion.
+    /// All epochs of the key below this one had been deleted when the item was written. 0 if the
+    /// writer knew of no deletion.
     pub(super) low_water_mark: u64,
     /// The value's expiry time as known to the writer, in milliseconds since the Unix epoch. It
     /// applies if the item arrives after its epoch's expiry entry has been deleted.
@@ -46,7 +49,8 @@ pub(super) struct Item<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RedisItemPayload<'a> {
-    /// Carries only the low-water mark, for example after a delete.
+    /// A marker without content, for example after a `DEL`. It only records which epochs were
+    /// deleted.
     DeleteMarker,
     /// The remnant of an expired item whose data was deleted.
     NoData,
@@ -73,12 +77,12 @@ pub(super) struct FieldName<'a> {
 /// One actor's [counter shard](crate::base::totals), and the number to which it applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct IncrementTotal<'a> {
-    /// `None` for a string.
+    /// The incremented hash field or sorted set member. `None` if the number is a string value.
     pub(super) field: Option<FieldName<'a>>,
     /// The timestamp of the assignment that the actor incremented. A later assignment supersedes
     /// the total.
     pub(super) base: Timestamp,
-    /// The counter of the total's first dot.
+    /// The dot counter of the total's first increment.
     pub(super) began: u64,
     pub(super) amount: IncrementValue,
 }
@@ -198,7 +202,7 @@ pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
     Some(payload.len() - reader.remaining())
 }
 
-/// The approximate stored size of the totals among these items, in bytes.
+/// Returns the approximate stored size of the counter totals among these items, in bytes.
 pub(super) fn totals_bytes<'a>(items: impl IntoIterator<Item = &'a Sibling>) -> usize {
     items
         .into_iter()
@@ -269,7 +273,7 @@ impl<'a> Item<'a> {
     }
 
     pub(super) fn decode(sibling: &'a Sibling) -> Result<Self, DecodeError> {
-        let epoch = epoch_of(sibling)?;
+        let epoch = decode_epoch(sibling)?;
         let mut reader = Reader::new(&sibling.payload);
         match reader.byte()? {
             FORMAT => {}
@@ -344,12 +348,12 @@ impl<'a> Item<'a> {
 const NO_SCORE: DecodeError = DecodeError::NotCanonical("missing member or score");
 const MALFORMED: DecodeError = DecodeError::NotCanonical("missing epoch in Redis item");
 
-/// The epoch to which an item or an expiry time belongs.
-pub(super) fn epoch_of(sibling: &Sibling) -> Result<u64, DecodeError> {
+/// Returns the epoch (incarnation of the key) to which an item or an expiry time belongs.
+pub(super) fn decode_epoch(sibling: &Sibling) -> Result<u64, DecodeError> {
     sibling.value_name().number().ok_or(MALFORMED)
 }
 
-/// Returns the value name that the siblings of an epoch share.
+/// Returns the incarnation id that all siblings of an epoch store in their expiry metadata.
 pub(super) fn value_name_of_epoch(epoch: u64) -> ExpiryTime {
     ExpiryTime::numbered(epoch)
 }
@@ -415,7 +419,7 @@ mod tests {
                 let sibling = Sibling {
                     range: DotRange::single(dot),
                     payload: item.payload(),
-                    expiry: Expiry::of_item(value_name_of_epoch(100)),
+                    expiry: Expiry::for_item(value_name_of_epoch(100)),
                 };
                 assert_eq!(Item::decode(&sibling), Ok(item));
             }

@@ -26,11 +26,11 @@ pub fn to_text(bytes: &[u8]) -> String {
 /// Decodes the output of [`to_text`]. Text that is not a valid escape is returned unchanged.
 #[must_use]
 pub fn from_text(text: &str) -> Bytes {
-    bytes_of(text).into_owned().into()
+    unescape(text).into_owned().into()
 }
 
 /// Like [`from_text`], but borrows the text if it is not escaped.
-pub(crate) fn bytes_of(text: &str) -> Cow<'_, [u8]> {
+pub(crate) fn unescape(text: &str) -> Cow<'_, [u8]> {
     let bytes = text.strip_prefix(MARK).and_then(|digits| {
         digits
             .as_bytes()

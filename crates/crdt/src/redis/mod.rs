@@ -45,7 +45,7 @@ use quorate_redis::{Budget, ValueBuffer};
 
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
-pub(crate) use key_name::bytes_of;
+pub(crate) use key_name::unescape;
 pub use key_name::{from_text, to_text};
 pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
@@ -61,7 +61,7 @@ use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext, WriteError};
 use epoch::began_ms;
-use execute::{commands_of, run};
+use execute::{redis_commands, run};
 use index::RedisIndex;
 use item::RedisItemPayload;
 use state::State;
@@ -109,7 +109,7 @@ impl ValueSemantics for Redis {
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
         match &write.action {
-            Action::Change(change) => run(&commands_of(change), change.expiry, inputs, next_dot),
+            Action::Change(change) => run(&redis_commands(change), change.expiry, inputs, next_dot),
             Action::Delete => run(&[&delete()], None, inputs, next_dot),
             Action::Expire(expiry) => run(&[&expire_command(*expiry)], None, inputs, next_dot),
             Action::Put(_) => panic!("unexpected put in redis bucket"),
@@ -124,7 +124,7 @@ impl ValueSemantics for Redis {
         }))
     }
 
-    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+    fn visible_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
         Ok(State::decode(record, now_ms)?.dots())
     }
 
@@ -172,7 +172,7 @@ impl ValueSemantics for Redis {
         Some(Box::new(RedisIndex::build(record)?))
     }
 
-    fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
+    fn pruning_delta(&self, record: &Record, now_ms: u64) -> Record {
         Record::from_parts(
             Vec::new(),
             prunable_dots(record, now_ms).unwrap_or_default(),
@@ -259,8 +259,8 @@ fn prunable_dots(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
             RedisItemPayload::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };
-        // Prune late items here, because garbage collection only finds items whose expiry entry is
-        // in the record.
+        // Prune items that arrived after their expiry entry was deleted, because garbage collection
+        // only finds items whose expiry entry is in the record.
         let is_late = state.is_orphaned(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
         if is_late || !is_needed {
             removed.insert_range(stored.sibling.range);

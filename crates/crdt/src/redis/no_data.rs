@@ -15,7 +15,7 @@ use super::item::{Item, RedisItemPayload, is_removal};
 pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) -> Option<Record> {
     let mut live = Vec::with_capacity(record.live().len());
     let mut saved = 0;
-    for (sibling, end_ms) in record.ends() {
+    for (sibling, end_ms) in record.live_with_deadlines() {
         let mut sibling = sibling.clone();
         let has_data = !sibling.is_expiry() && !is_removal(&sibling.payload);
         if has_data && expired.contains(sibling.range.dot) {

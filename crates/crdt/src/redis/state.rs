@@ -18,14 +18,14 @@ use quorate_redis::RedisValue;
 
 use super::cell::{Assignment, Cell, StoredTotal};
 use super::epoch::began_ms;
-use super::item::{FieldName, Item, RedisItemPayload, epoch_of};
+use super::item::{FieldName, Item, RedisItemPayload, decode_epoch};
 use crate::base::context::CausalContext;
 use crate::base::expiry::{CrdtExpiry, has_expired, latest_expiry_ms};
 use crate::base::timestamp::Timestamp;
 
 /// The decoded items of a record, with the state of their epochs.
 pub(super) struct State<'a> {
-    /// In ascending order of their dots.
+    /// The decoded items, in ascending dot order.
     pub(super) items: Vec<StoredItem<'a>>,
     /// The expiry entries as (epoch, sibling, expiry time), sorted by epoch.
     expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
@@ -37,7 +37,8 @@ pub(super) struct State<'a> {
     last_ended: u64,
     /// The latest known epoch.
     pub(super) latest: u64,
-    /// The string itself (`None`), the fields of a hash, and the members of a sorted set.
+    /// The last-writer-wins cell of each hash field or sorted set member. The key `None` holds a
+    /// string value.
     cells: BTreeMap<Option<FieldName<'a>>, Cell<'a>>,
 }
 
@@ -95,10 +96,12 @@ impl<'a> State<'a> {
             latest: 0,
             cells: BTreeMap::new(),
         };
-        let has_expiry: BTreeSet<u64> =
-            record.expiries().map(epoch_of).collect::<Result<_, _>>()?;
-        for (sibling, end_ms) in record.ends() {
-            let epoch = epoch_of(sibling)?;
+        let has_expiry: BTreeSet<u64> = record
+            .expiries()
+            .map(decode_epoch)
+            .collect::<Result<_, _>>()?;
+        for (sibling, end_ms) in record.live_with_deadlines() {
+            let epoch = decode_epoch(sibling)?;
             state.latest = state.latest.max(epoch);
             if sibling.is_expiry() {
                 state.expiries.push((epoch, sibling, end_ms));
@@ -274,7 +277,7 @@ impl<'a> State<'a> {
             .collect()
     }
 
-    /// The latest time at which a field was set.
+    /// Returns the latest timestamp at which any field was assigned.
     pub(super) fn timestamp(&self) -> Timestamp {
         let timestamps = self
             .items
@@ -284,7 +287,7 @@ impl<'a> State<'a> {
     }
 
     /// All expiry times that are stored for an epoch.
-    pub(super) fn expiries_of(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
+    pub(super) fn epoch_expiries(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
         let first = self.expiries.partition_point(|(other, ..)| *other < epoch);
         self.expiries[first..]
             .iter()
@@ -294,7 +297,7 @@ impl<'a> State<'a> {
 
     /// Whether an expired item arrived after its epoch's expiry entry had been deleted.
     pub(super) fn is_orphaned(&self, stored: &StoredItem<'a>, now_ms: u64) -> bool {
-        self.expiries_of(stored.item.epoch).next().is_none()
+        self.epoch_expiries(stored.item.epoch).next().is_none()
             && has_expired(stored.item.end_ms, now_ms)
     }
 
@@ -326,12 +329,12 @@ impl<'a> State<'a> {
         let ms = self.end_ms().unwrap_or(0);
         CausalContext {
             latest: Timestamp { ms, tick: 0 },
-            ..CausalContext::of(self.visible().map(|stored| stored.sibling))
+            ..CausalContext::from_siblings(self.visible().map(|stored| stored.sibling))
         }
     }
 
-    /// Whether all items expire at the same time. If not, a superseded item may become visible
-    /// again, as may an item whose epoch has its data restored.
+    /// Whether all items expire at the same time. If they do not, a superseded item may become
+    /// visible again, as may an item whose deleted data is restored.
     pub(super) fn expires_uniformly(&self) -> bool {
         let items = self
             .current()
@@ -452,7 +455,7 @@ impl StoredItem<'_> {
     }
 }
 
-/// The earliest timestamp of an epoch.
+/// Returns the earliest timestamp that a write in this epoch can have.
 pub(super) fn start_timestamp(epoch: u64) -> Timestamp {
     Timestamp {
         ms: began_ms(epoch),

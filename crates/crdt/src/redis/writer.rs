@@ -24,18 +24,19 @@ pub(super) struct Writer<'a, 'n> {
     buffer: &'a ValueBuffer,
     inputs: WriteContext<'a>,
     next_dot: NextDot<'n>,
-    /// The epoch of new items, and their low-water mark.
+    /// The epoch (incarnation of the key) to which the new items belong.
     epoch: u64,
+    /// The key's epochs below this number have been deleted. Each new item stores the number.
     low_water_mark: u64,
-    /// Whether the epoch is new.
+    /// Whether this write starts `epoch`, rather than continuing an existing one.
     is_new: bool,
     timestamp: Timestamp,
     live: Vec<Sibling>,
     removed: DotSet,
-    /// Replaced totals and removed list elements. They are not found in the order of their dots,
-    /// so inserting them into `removed` one by one would take quadratic time.
+    /// The dots of replaced counter totals and removed list elements. They are not found in dot
+    /// order, so inserting them into `removed` one by one would take quadratic time.
     removed_unsorted: Vec<DotRange>,
-    /// The remaining retention budget for removed fields.
+    /// The remaining retention budget for the markers of removed hash fields.
     retention_budget: RetentionBudget,
 }
 
@@ -59,7 +60,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let (epoch, low_water_mark) = match state.epoch_for_updates() {
             _ if is_renewed => (next, next),
             Some(current) if !buffer.changes().has_begun => (current, state.low_water_mark),
-            // There is no value, or its last part was removed.
+            // The key has no value, or the commands emptied it, so start a new epoch.
             _ => (next, state.low_water_mark),
         };
         Writer {
@@ -112,7 +113,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.removed.join(&self.state.hidden_dots());
         self.removed
             .join(&self.state.expired_dots(self.inputs.now_ms));
-        // The new items carry the low-water mark, so the delete markers are redundant.
+        // The new items record which epochs were deleted (the low-water mark), so the delete
+        // markers are redundant.
         for marker in self.state.delete_markers() {
             self.removed.insert_range(marker.range);
         }
@@ -172,7 +174,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.live.push(Sibling {
             range,
             payload: item.payload(),
-            expiry: Expiry::of_item(value_name_of_epoch(self.epoch)),
+            expiry: Expiry::for_item(value_name_of_epoch(self.epoch)),
         });
     }
 
@@ -315,7 +317,7 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     /// Removes the items of changed fields and elements. If nothing of the value remains, removes
     /// all items, because other regions may have created values of other types. Returns the fields
-    /// that had totals.
+    /// that had counter totals.
     fn remove_changed(&mut self) -> BTreeSet<FieldName<'a>> {
         let changes = self.buffer.changes();
         let mut had_totals = BTreeSet::new();
@@ -390,7 +392,8 @@ impl<'a, 'n> Writer<'a, 'n> {
             if buffer.expires_ms().is_some() {
                 let first = ExpiryTime::new(buffer.expires_ms());
                 let new = SharedExpiry::new(value_name_of_epoch(self.epoch), []);
-                self.live.push(new.store(first, inputs, self.next_dot));
+                self.live
+                    .push(new.build_sibling(first, inputs, self.next_dot));
             }
             return;
         }
@@ -399,9 +402,10 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         for epoch in self.state.epochs() {
             let shared =
-                SharedExpiry::new(value_name_of_epoch(epoch), self.state.expiries_of(epoch));
+                SharedExpiry::new(value_name_of_epoch(epoch), self.state.epoch_expiries(epoch));
             let current = shared.current().unwrap_or_default();
-            let new = shared.store(current.changed(buffer.expires_ms()), inputs, self.next_dot);
+            let new =
+                shared.build_sibling(current.changed(buffer.expires_ms()), inputs, self.next_dot);
             shared.remove_superseded(new.range.dot, &mut self.removed);
             self.live.push(new);
         }

@@ -120,7 +120,7 @@ fn read_all(record: &Record) {
         (Kind::Map, Operation::Delete),
     ] {
         let write = Write {
-            id: Some(OpId::of("1").unwrap()),
+            id: Some(OpId::parse("1").unwrap()),
             ..plain(operation)
         };
         let next_dot = || {

@@ -3,7 +3,7 @@
 use quorate_causal::{Actor, Dot, DotRange, Record};
 use quorate_crdt::{
     Action, CausalContext, ExpiryRule, ExpiryUpdate, KeyCommand, NewValue, Operation,
-    OperationBatch, ValueKind, Write, header_of,
+    OperationBatch, ValueKind, Write, record_header,
 };
 
 use crate::common::{Replica, START_MS, inputs};
@@ -60,7 +60,7 @@ fn a_header_gives_the_same_change_as_its_record() {
     for kind in [ValueKind::MultiValue, ValueKind::Lww, ValueKind::Redis] {
         for old in &overwrites(kind) {
             let record = record_after(kind, &[write(old), write(old)]);
-            let header = header_of(&record).unwrap();
+            let header = record_header(&record).unwrap();
             assert!(header.encode().len() < 150, "{kind:?}");
             // The clock is behind the old timestamp, after it, and after the expiry time.
             for now_ms in [START_MS - 100, START_MS + 100, LATER_MS + 100] {
@@ -95,6 +95,10 @@ fn only_a_record_with_one_whole_value_has_a_header() {
         (ValueKind::Redis, vec![write(&command("HSET field v"))]),
         (ValueKind::Redis, vec![write(&command("SADD member"))]),
     ] {
-        assert_eq!(header_of(&record_after(kind, &writes)), None, "{kind:?}");
+        assert_eq!(
+            record_header(&record_after(kind, &writes)),
+            None,
+            "{kind:?}"
+        );
     }
 }

@@ -21,7 +21,7 @@ fn shown(kind: Kind, bodies: &[&str]) -> String {
             operation, op_id, ..
         } = read(body).unwrap();
         let write = Write {
-            id: op_id.map(|text| OpId::of(&text).unwrap()),
+            id: op_id.map(|text| OpId::parse(&text).unwrap()),
             ..plain(operation)
         };
         replica

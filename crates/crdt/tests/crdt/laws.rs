@@ -227,7 +227,7 @@ impl ReplicatedKey {
         let change = replica.change(self.kind, &write, &read, self.now_ms);
         self.under_way.push(change.unwrap().record);
         let record = &replica.record;
-        let shown = self.kind.rules().shown_dots(record, self.now_ms).unwrap();
+        let shown = self.kind.rules().visible_dots(record, self.now_ms).unwrap();
         let size = |dot| record.find(dot).unwrap().payload.len() + HEAD_BYTES;
         let shown_bytes: usize = shown.into_iter().map(size).sum();
         let hidden = record.encode().len().saturating_sub(shown_bytes);
@@ -256,7 +256,7 @@ impl ReplicatedKey {
     fn prune(&mut self) {
         self.scrubbed_ms = self.now_ms;
         let before = self.replicas[0].record.clone();
-        let removal = self.kind.rules().dispensable(&before, self.now_ms);
+        let removal = self.kind.rules().pruning_delta(&before, self.now_ms);
         for replica in &mut self.replicas {
             replica.merge(&removal);
         }

@@ -392,7 +392,7 @@ impl World {
         let context = if self.read.is_empty() { None } else { context };
         let (context, was_read) = context.map(|i| i.get(&self.read).clone()).unzip();
         let write = common::Write {
-            id: named.map(|id| OpId::of(&id.to_string()).unwrap()),
+            id: named.map(|id| OpId::parse(&id.to_string()).unwrap()),
             context,
             ..plain(operation)
         };

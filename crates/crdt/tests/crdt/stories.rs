@@ -184,7 +184,7 @@ fn a_retry_counts_once_after_an_outage_of_hours() {
 fn op_ids_expire_and_operations_with_expired_ids_are_rejected() {
     let mut a = Replica::new(1);
     let id = |n: u64| {
-        OpId::of(&format!(
+        OpId::parse(&format!(
             "{:08x}-{:04x}-7000-8000-{n:012x}",
             START_MS >> 16,
             START_MS & 0xffff

@@ -19,12 +19,13 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     // The workload's last writes may still be replicating to the other regions.
     tokio::time::sleep(QUIET).await;
     let began = Instant::now();
-    let before = scenario.regions.bytes_between();
+    let before = scenario.regions.cross_region_bytes();
     tokio::time::sleep(QUIET).await;
-    let idle = (scenario.regions.bytes_between() - before) as f64 / began.elapsed().as_secs_f64();
+    let idle =
+        (scenario.regions.cross_region_bytes() - before) as f64 / began.elapsed().as_secs_f64();
 
     let began = Instant::now();
-    let before = scenario.regions.bytes_between();
+    let before = scenario.regions.cross_region_bytes();
     for number in 0..PUTS {
         let key = Key::new(DataType::MultiValue, "profiles", format!("photo-{number}"));
         let mut value = [0; VALUE_BYTES];
@@ -36,7 +37,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         done.map_err(|error| format!("failed to put {VALUE_BYTES} bytes: {error}"))?;
     }
     tokio::time::sleep(QUIET).await;
-    let all = (scenario.regions.bytes_between() - before) as f64;
+    let all = (scenario.regions.cross_region_bytes() - before) as f64;
     drop(paused);
 
     let bytes_per_put = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;

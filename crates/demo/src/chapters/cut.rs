@@ -7,7 +7,7 @@ use crate::regions::Region;
 use crate::scenario::Scenario;
 use crate::view::RegionState;
 
-/// The stock change that each side applies per round during the partition.
+/// The change to the stock counter that each side of the network partition applies per round.
 const SOLD: [(Region, i64); 2] = [(Region::Eu, -1), (Region::Ap, -10)];
 const ROUNDS: i64 = 4;
 const LAMPS: i64 = 100;
@@ -26,9 +26,9 @@ pub(super) async fn partition(scenario: &mut Scenario) -> Result<(), String> {
     let lamps = stock_key();
     let profile = profile_key();
     let eu = scenario.client(Region::Eu);
-    let stocked = scenario.shop.count(&eu, &lamps, LAMPS).await;
+    let stocked = scenario.shop.increment_counter(&eu, &lamps, LAMPS).await;
     stocked.map_err(failed)?;
-    let home = scenario.shop.text(Region::Eu, "home");
+    let home = scenario.shop.unique_text(Region::Eu, "home");
     let moved_in = scenario.shop.replace(&eu, &profile, &home).await;
     moved_in.map_err(failed)?;
     let home = Value::Texts([home].into());
@@ -44,10 +44,10 @@ pub(super) async fn partition(scenario: &mut Scenario) -> Result<(), String> {
     for round in 0..ROUNDS {
         for (region, by) in SOLD {
             let client = scenario.client(region);
-            let sold = scenario.shop.count(&client, &lamps, by).await;
+            let sold = scenario.shop.increment_counter(&client, &lamps, by).await;
             sold.map_err(failed)?;
             if round == 0 {
-                let text = scenario.shop.text(region, "new home");
+                let text = scenario.shop.unique_text(region, "new home");
                 let moved = scenario.shop.replace(&client, &profile, &text).await;
                 moved.map_err(failed)?;
             }

@@ -16,7 +16,7 @@ const LEVELS: [(&str, Quorum); 4] = [
     ("each_quorum", Quorum::Each),
 ];
 
-/// Number of writes per level. The demo shows their median.
+/// The number of writes per consistency level. The demo shows their median latency.
 const WRITES: usize = 9;
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
@@ -46,7 +46,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         let levels = "one, local_quorum, quorum, each_quorum";
         let row = format!("{}: {levels}", region.name());
         scenario.report.add(row, format!("{} ms", all.join(", ")));
-        let trips = region.others().map(|other| {
+        let trips = region.other_regions().map(|other| {
             let trip = 2 * region.delay_to(other);
             format!("{} {} ms", other.name(), trip.as_millis())
         });

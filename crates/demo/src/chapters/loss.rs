@@ -18,7 +18,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let key = Key::new(DataType::Set, "carts", "grace");
     let session = Session::default();
     let client = scenario.client(Region::Us).in_session(&session);
-    let item = scenario.shop.text(Region::Us, "book");
+    let item = scenario.shop.unique_text(Region::Us, "book");
     let added = scenario.shop.add(&client, &key, &item).await;
     added.map_err(|error| format!("write failed in region 'us': {error}"))?;
     // Wait until the write has reached another region. Otherwise it would be unavailable until the
@@ -47,12 +47,12 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     scenario.report.add("client failover time", after);
     let before = scenario.shop.record.totals();
     let samples = &scenario.shop.samples;
-    let written = Region::ALL.map(|region| (region, samples.writes(region)));
+    let written = Region::ALL.map(|region| (region, samples.acknowledged_writes(region)));
     scenario.pause_for_viewer(12).await;
     let deadline = Instant::now() + WRITE_MAX;
     let mut since = Vec::new();
     for (region, before) in written {
-        while samples.writes(region) == before {
+        while samples.acknowledged_writes(region) == before {
             if Instant::now() > deadline {
                 return Err(format!(
                     "no writes acknowledged for clients in region '{}' during the outage",
@@ -63,7 +63,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         }
         since.push(format!(
             "{} in {}",
-            samples.writes(region) - before,
+            samples.acknowledged_writes(region) - before,
             region.name()
         ));
     }

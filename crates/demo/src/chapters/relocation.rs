@@ -13,9 +13,9 @@ use crate::workload;
 
 /// The old and the new home region. Both have a client that writes.
 const HOMES: [Region; 2] = [Region::Eu, Region::Us];
-/// Number of writes in each region for one measurement. The demo shows their median.
+/// The number of writes per region and measurement. The demo shows their median latency.
 const WRITES: usize = 5;
-/// How long the change may take, including the keyspace purge in `eu`. It usually takes seconds.
+/// The timeout for the relocation, including the keyspace purge in `eu`. It usually takes seconds.
 const MOVE_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,18 +62,18 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     Ok(())
 }
 
-/// Stages and applies the change, and waits until `eu` has purged the keyspace.
+/// Stages and applies the relocation to `us`, and waits until `eu` has purged the keyspace.
 async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
     for line in [
         "keyspace alter shop --regions us --home us",
         "cluster apply --version 2",
     ] {
         scenario.view.print_line(format!("$ quorate {line}"));
-        scenario.regions.quorate(line).await?;
+        scenario.regions.run_cli(line).await?;
     }
     let deadline = Instant::now() + MOVE_MAX;
     loop {
-        let progress = scenario.regions.quorate("cluster progress -o json").await?;
+        let progress = scenario.regions.run_cli("cluster progress -o json").await?;
         let report: serde_json::Value = serde_json::from_str(&progress)
             .map_err(|error| format!("invalid progress report: {error}"))?;
         let mut keyspace_purges = report["keyspace_purges"].as_array().into_iter().flatten();
@@ -105,7 +105,7 @@ impl OrderWorkload<'_> {
         let began = Instant::now();
         let done = bucket.put(&key.name, text.clone()).if_absent().await;
         let record = &self.scenario.shop.record;
-        record.record_write(&key, &text, &[], WriteOutcome::of(&done));
+        record.record_write(&key, &text, &[], WriteOutcome::from_result(&done));
         done.map_err(|error| format!("failed to write order in {}: {error}", region.name()))?;
         Ok(began.elapsed())
     }
@@ -121,9 +121,13 @@ impl OrderWorkload<'_> {
             let took = format_ms(median(took).unwrap_or_default());
             latencies.push(format!("{took} in {}", region.name()));
         }
-        let files_in = |region| self.scenario.regions.files_with(region, &self.mark);
+        let files_in = |region| {
+            self.scenario
+                .regions
+                .count_files_containing(region, &self.mark)
+        };
         let at_home = files_in(home);
-        let elsewhere: usize = home.others().map(files_in).iter().sum();
+        let elsewhere: usize = home.other_regions().map(files_in).iter().sum();
         let home = home.name();
         let latencies = latencies.join(", and ");
         self.scenario.view.print_paragraph(&format!(

@@ -47,7 +47,8 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     // other regions.
     scenario.pause_for_viewer(12).await;
 
-    let [eu, us, ap] = Region::ALL.map(|region| scenario.regions.files_with(region, &mark));
+    let [eu, us, ap] =
+        Region::ALL.map(|region| scenario.regions.count_files_containing(region, &mark));
     scenario.view.print_paragraph(&format!(
         "Wrote {PATIENTS} patient records with node-{down} (region 'eu') down. Matching data \
          files per region: eu={eu}, us={us}, ap={ap}."

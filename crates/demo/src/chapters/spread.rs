@@ -11,7 +11,7 @@ use crate::scenario::Scenario;
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let key = Key::new(DataType::MultiValue, "profiles", "one-write");
-    let text = scenario.shop.text(Region::Eu, "hello");
+    let text = scenario.shop.unique_text(Region::Eu, "hello");
     let client = scenario.client(Region::Eu);
     let value = Value::Texts([text.clone()].into());
     let began = Instant::now();

@@ -17,15 +17,17 @@ use futures_util::future::BoxFuture;
 use crate::shared::limits::Limits;
 use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 
-/// The free allowance of a connection. It covers a TLS handshake and an ordinary request, so idle
-/// connections and probes are never evicted.
+/// The buffer memory that a connection may use without being charged. It covers a TLS handshake and
+/// an ordinary request, so idle connections and health probes are never evicted.
 const FREE_BYTES: usize = 16 << 10;
 
-/// The part of the total charge that is not reserved from the pool. It lets a new connection send
-/// large headers and present its token even while request bodies fill the pool.
+/// How many bytes all unauthenticated connections together may be charged without reserving from
+/// the pool. This lets a new connection send large headers and present its token even while request
+/// bodies fill the pool.
 const FLOOR_BYTES: usize = 1 << 20;
 
-/// hyper doubles its read buffer ahead of the input, and TLS has another buffer.
+/// The estimated buffer memory per received byte: hyper doubles its read buffer ahead of the input,
+/// and TLS has another buffer.
 const BUFFER_BYTES_PER_INPUT_BYTE: usize = 3;
 
 /// The read buffers stop growing at this size.
@@ -46,12 +48,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The request memory of a listener.
 pub(super) struct RequestMemory {
     pool: Arc<ResourcePool>,
-    /// Unauthenticated connections get half of the pool, so that bodies still fit.
+    /// The memory limit for unauthenticated connections: half of the pool, so that request bodies
+    /// still fit.
     unauthenticated_bytes_max: usize,
     charges: Mutex<Charges>,
 }
 
-/// The unauthenticated connections that exceed their allowance.
+/// The memory charged to unauthenticated connections that exceed their free allowance.
 struct Charges {
     /// The sum of all charges.
     total_bytes: usize,
@@ -120,12 +123,12 @@ impl Charges {
 
 impl RequestMemory {
     pub(super) fn new(limits: &Limits) -> Arc<RequestMemory> {
-        let pool = limits.bodies();
+        let pool = limits.new_body_pool();
         Arc::new(RequestMemory {
             unauthenticated_bytes_max: limits.body_memory_max() / 2,
             charges: Mutex::new(Charges {
                 total_bytes: 0,
-                permit: pool.share(None),
+                permit: pool.permit_for_address(None),
                 by_address: BTreeMap::new(),
             }),
             pool,
@@ -173,7 +176,10 @@ impl EvictableConnection {
         let mut future = lock(&self.future);
         if !self.memory.is_authenticated() {
             *future = None;
-            self.memory.pool().share(Some(self.memory.client)).report();
+            self.memory
+                .pool()
+                .permit_for_address(Some(self.memory.client))
+                .report();
         }
     }
 }
@@ -187,7 +193,8 @@ impl Drop for EvictableConnection {
     }
 }
 
-/// High-water marks of an unauthenticated connection. Buffers keep their capacity after use.
+/// The peak buffer usage of an unauthenticated connection. Peaks matter because buffers keep their
+/// capacity after use.
 #[derive(Default)]
 struct Usage {
     input_bytes_since_request: usize,
@@ -216,7 +223,8 @@ impl Usage {
 pub(super) struct ConnectionMemory {
     listener: Arc<RequestMemory>,
     client: ClientAddress,
-    /// Set by the first authenticated request. It holds `None` if the listener requires no token.
+    /// The connection's credential name, set by its first authenticated request. The inner value is
+    /// `None` if the listener requires no token.
     credential: OnceLock<Option<Arc<str>>>,
     usage: Mutex<Usage>,
 }
@@ -241,7 +249,7 @@ impl ConnectionMemory {
     }
 
     /// Stops charging the connection, and protects it from eviction.
-    pub(super) fn authenticate(&self, credential: Option<&Arc<str>>) {
+    pub(super) fn mark_authenticated(&self, credential: Option<&Arc<str>>) {
         self.credential.get_or_init(|| credential.cloned());
     }
 
@@ -330,7 +338,7 @@ mod tests {
     fn large_headers_fit_up_to_the_floor_while_bodies_fill_the_pool() {
         let limits = Limits::default();
         let listener = RequestMemory::new(&limits);
-        let mut bodies = listener.pool.share(None);
+        let mut bodies = listener.pool.permit_for_address(None);
         assert!(bodies.grow(limits.body_memory_max()));
 
         let mut connections = Vec::new();

@@ -103,10 +103,10 @@ async fn dispatch(
         && sender.is_ok()
         && !is_public_path(parts.uri.path())
     {
-        memory.authenticate(credential.as_ref());
+        memory.mark_authenticated(credential.as_ref());
     }
     let connection = parts.extensions.get::<Arc<OpenConnection>>();
-    let over_limit = connection.filter(|connection| !connection.claim(credential.as_ref()));
+    let over_limit = connection.filter(|connection| !connection.claim_slot(credential.as_ref()));
     let sender = match (sender, over_limit) {
         (Ok(sender), Some(connection)) => {
             check_connection_limit_exemption(connection, &parts).map(|()| sender)
@@ -138,11 +138,11 @@ async fn dispatch(
     headers.insert(REQUEST_ID, id.clone());
     // Caches may store a response, but must revalidate it before each use.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    // The console sets its own policy.
+    // Keep an existing content security policy, because the web console sets its own.
     headers.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
-    backend.responded(response.status().as_u16());
+    backend.record_response_status(response.status().as_u16());
     tracing::debug!(
         target: "quorate_http",
         request_id = id.to_str().unwrap_or_default(),
@@ -165,7 +165,7 @@ fn check_connection_limit_exemption(
 ) -> Result<(), Problem> {
     let path = parts.uri.path();
     if matches!(path, "/healthz" | "/readyz") || is_admin_path(path) {
-        connection.exempt();
+        connection.exempt_from_deadline();
         return Ok(());
     }
     Err(Problem::new(
@@ -182,22 +182,27 @@ async fn handle_with_quota(
     sender: Option<RequestCredential>,
 ) -> Result<HttpResponse, Problem> {
     let Some(name) = sender.as_ref().map(|sender| Arc::clone(&sender.name)) else {
-        return handle(&gateway.restrict(sender, parts), parts, body).await;
+        return handle_request(&gateway.restrict_to_credential(sender, parts), parts, body).await;
     };
     let body = charge_body(&gateway.quotas, &name, body);
     if let Err(exceeded) = gateway.quotas.admit(&name) {
         discard_body(&parts.headers, body);
         return Err(Problem::too_many_requests(&name, exceeded));
     }
-    let response = handle(&gateway.restrict(sender, parts), parts, body).await?;
+    let response =
+        handle_request(&gateway.restrict_to_credential(sender, parts), parts, body).await?;
     match response.extensions().get::<QuotaChargedMarker>() {
         Some(QuotaChargedMarker) => Ok(response),
         None => Ok(response.map(|body| charge_body(&gateway.quotas, &name, body))),
     }
 }
 
-async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<HttpResponse, Problem> {
-    let (route, in_flight) = match admit(gateway, parts, &mut body).await {
+async fn handle_request(
+    gateway: &Gateway,
+    parts: &Parts,
+    mut body: Body,
+) -> Result<HttpResponse, Problem> {
+    let (route, in_flight) = match admit_request(gateway, parts, &mut body).await {
         Ok(admitted) => admitted,
         Err(problem) => {
             discard_body(&parts.headers, body);
@@ -211,8 +216,8 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Http
         }
         Route::WatchKey(path) => Box::pin(watch::watch_key(gateway, parts, path)).await,
         Route::Lock(operation, path) => {
-            // A lock waiter must not count as in flight. Its backend calls are counted
-            // individually.
+            // A request that waits for a lock must not count as in flight. Its backend calls are
+            // counted individually.
             drop(in_flight);
             Box::pin(locks::handle_lock_request(gateway, parts, operation, path)).await
         }
@@ -224,13 +229,13 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Http
         Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
         Route::Metrics => cluster::metrics(backend, parts),
-        Route::Overview => cluster::overview(backend, parts).await,
+        Route::Overview => cluster::get_overview(backend, parts).await,
         Route::Layout => Ok(render::ok(
             JSON,
             cluster::fetch_layout_json(backend, parts).await?,
         )),
-        Route::Plan => cluster::plan(backend, parts).await,
-        Route::Progress => cluster::progress(backend, parts).await,
+        Route::Plan => cluster::get_layout_plan(backend, parts).await,
+        Route::Progress => cluster::get_layout_progress(backend, parts).await,
         Route::Repair => repair::handle_repair(backend, parts).await,
         Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
@@ -250,7 +255,7 @@ fn plain_text_response(text: &'static str) -> HttpResponse {
 
 /// Resolves a request's route, applies load shedding, and rejects inputs that the route does not
 /// accept.
-async fn admit<'a>(
+async fn admit_request<'a>(
     gateway: &Gateway,
     parts: &'a Parts,
     body: &mut Body,

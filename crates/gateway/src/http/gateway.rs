@@ -98,17 +98,21 @@ impl Gateway {
         Gateway {
             watches: WatchRegistry::new(cluster_client(&backend)),
             accounts: Arc::new(WatchUsageTracker::new(&limits)),
-            backend: RestrictedBackend::new(backend, limits.requests()),
-            body_pool: limits.bodies(),
+            backend: RestrictedBackend::new(backend, limits.new_request_pool()),
+            body_pool: limits.new_body_pool(),
             quotas: Quotas::new(&limits),
             credential: None,
-            response_pool: limits.responses(),
+            response_pool: limits.new_response_pool(),
             limits,
         }
     }
 
     /// Returns a copy of the gateway that is restricted to the given credential.
-    pub(crate) fn restrict(&self, sender: Option<RequestCredential>, parts: &Parts) -> Gateway {
+    pub(crate) fn restrict_to_credential(
+        &self,
+        sender: Option<RequestCredential>,
+        parts: &Parts,
+    ) -> Gateway {
         // Bodies share the listener's pool with the buffers of its connections.
         let connection = parts.extensions.get::<Arc<ConnectionMemory>>();
         Gateway {
@@ -154,7 +158,7 @@ impl Gateway {
 
     /// Returns an empty permit on the client's share of the request body pool.
     pub(crate) fn body_permit(&self) -> ResourcePermit {
-        self.backend.share_of(&self.body_pool)
+        self.backend.new_permit(&self.body_pool)
     }
 
     /// Returns the response memory account for this request.

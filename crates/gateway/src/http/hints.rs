@@ -3,9 +3,9 @@
 use quorate_protocol::{BucketKind, BucketMismatch, BucketRequirement, MissingResource, Rejection};
 
 /// The hint for a rejected request.
-pub(super) fn for_rejection(rejection: &Rejection) -> Option<String> {
+pub(super) fn rejection_hint(rejection: &Rejection) -> Option<String> {
     Some(match rejection {
-        Rejection::BucketMismatch(mismatch) => for_mismatch(mismatch),
+        Rejection::BucketMismatch(mismatch) => bucket_mismatch_hint(mismatch),
         Rejection::NotFound(MissingResource::Bucket(name, _)) => {
             format!("create the bucket with PUT /v1/buckets/{name}")
         }
@@ -16,7 +16,7 @@ pub(super) fn for_rejection(rejection: &Rejection) -> Option<String> {
     })
 }
 
-fn for_mismatch(mismatch: &BucketMismatch) -> String {
+fn bucket_mismatch_hint(mismatch: &BucketMismatch) -> String {
     let path = format!("/v1/buckets/{}", mismatch.bucket);
     let properties = match mismatch.required {
         BucketRequirement::Kind(kind) => format!(r#"{{"kind": "{kind}"}}"#),

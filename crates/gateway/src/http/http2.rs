@@ -41,8 +41,8 @@ const HEADERS_MAX: usize = 100;
 /// The memory overhead of a decoded header, excluding its name and value.
 const HEADER_OVERHEAD_BYTES: usize = 128;
 
-/// Waiting requests with headers up to this size are not charged, so that a full pool does not
-/// reject probes and ordinary reads.
+/// Queued requests with headers up to this size are not charged to the request memory pool, so that
+/// a full pool does not reject health probes and ordinary reads.
 const FREE_HEAD_BYTES: usize = 4 << 10;
 
 /// The maximum number of concurrent requests per connection. Each may hold a response in memory.
@@ -63,7 +63,7 @@ struct StreamExecutor {
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, future: F) {
         if self.memory.is_authenticated() {
-            tokio::spawn(run_queue::inherit(future));
+            tokio::spawn(run_queue::schedule_in_current_connection(future));
             return;
         }
         let Some(streams) = self.unauthenticated.upgrade() else {
@@ -74,15 +74,16 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
         if streams.is_empty() {
             self.memory.record_input_consumed();
         }
-        // The first poll usually rejects or authenticates the request, so it is not queued.
+        // Poll the stream once without going through the run queue, because the first poll usually
+        // rejects or authenticates the request.
         let mut future = Box::pin(future);
         if future.as_mut().now_or_never().is_some() {
             return;
         }
         if self.memory.is_authenticated() {
-            tokio::spawn(run_queue::inherit(future));
+            tokio::spawn(run_queue::schedule_in_current_connection(future));
         } else {
-            streams.spawn(run_queue::inherit(future));
+            streams.spawn(run_queue::schedule_in_current_connection(future));
             self.memory.record_streams(streams.len());
         }
     }
@@ -107,7 +108,8 @@ impl HeadRejection {
     }
 }
 
-/// Checks and charges a request's headers. Hold the permit while the request is in the run queue.
+/// Validates a request's headers and reserves memory for them. The caller must hold the returned
+/// permit while the request is in the run queue.
 fn admit_headers(
     request: &hyper::Request<Incoming>,
     memory: &ConnectionMemory,
@@ -296,11 +298,11 @@ where
         .serve_connection(TokioIo::new(stream), service);
     tokio::select! {
         served = watcher.watch(connection) => served.map(|()| true),
-        () = until_stalled(&activity, idle_max) => Ok(false),
+        () = wait_until_stalled(&activity, idle_max) => Ok(false),
     }
 }
 
-async fn until_stalled(activity: &ConnectionActivity, idle_max: Duration) {
+async fn wait_until_stalled(activity: &ConnectionActivity, idle_max: Duration) {
     loop {
         tokio::time::sleep(idle_max).await;
         if activity.is_stalled() {

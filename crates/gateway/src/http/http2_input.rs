@@ -20,11 +20,12 @@ use super::connection_memory::ConnectionMemory;
 /// How long reading pauses after a header block that was not admitted.
 const REJECTION_PAUSE: Duration = Duration::from_secs(1);
 
-/// A connection's decrypted stream. Writes pass through.
+/// Wraps a connection's decrypted stream and paces reads from it. Writes pass through unchanged.
 pub(super) struct PacedInput<I> {
     stream: I,
     memory: Arc<ConnectionMemory>,
-    /// Set when a request is admitted. hyper rejects some header blocks without any signal.
+    /// Set when a header block is admitted as a request. Rejections cannot be tracked directly,
+    /// because hyper rejects some header blocks without any signal.
     is_admitted: Arc<AtomicBool>,
     scanner: FrameScanner,
     state: State,

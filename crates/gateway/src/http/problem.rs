@@ -29,7 +29,7 @@ macro_rules! kinds {
             pub(crate) const ALL: &[ProblemKind] = &[$(ProblemKind::$kind),*];
 
             /// Returns the status, the slug (the last segment of the type URN) and the title.
-            pub(crate) fn describe(self) -> (StatusCode, &'static str, &'static str) {
+            pub(crate) fn status_slug_and_title(self) -> (StatusCode, &'static str, &'static str) {
                 match self {
                     $(ProblemKind::$kind => (StatusCode::$status, $slug, $title)),*
                 }
@@ -73,7 +73,7 @@ kinds! {
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
     Draining: SERVICE_UNAVAILABLE, "draining", "Node shutting down", retry 1;
     NodeRemoved: SERVICE_UNAVAILABLE, "node-removed", "Node removed", retry 1;
-    // Some problems take longer to resolve. A failed disk, for example, needs an operator.
+    // Some problems have a longer retry delay. A failed disk, for example, needs an operator.
     DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "Disk failed", retry 30;
     LayoutMismatch: SERVICE_UNAVAILABLE, "layout-mismatch", "Layout version mismatch", retry 1;
     Corrupt: SERVICE_UNAVAILABLE, "corrupt", "Corrupt record", retry 1;
@@ -125,7 +125,7 @@ impl Problem {
     }
 
     /// Adds an extension member to the JSON document.
-    pub(crate) fn with(mut self, name: &'static str, value: impl Into<Json>) -> Self {
+    pub(crate) fn with_member(mut self, name: &'static str, value: impl Into<Json>) -> Self {
         self.members.push((name, value.into()));
         self
     }
@@ -140,7 +140,7 @@ impl Problem {
     fn with_regions(self, regions: &[RegionReplicas]) -> Self {
         match regions {
             [] => self,
-            regions => self.with("regions", json!(regions)),
+            regions => self.with_member("regions", json!(regions)),
         }
     }
 
@@ -177,7 +177,7 @@ impl Problem {
 
     /// The status of the response.
     pub(crate) fn status(&self) -> StatusCode {
-        self.kind.describe().0
+        self.kind.status_slug_and_title().0
     }
 
     /// The error message.
@@ -193,7 +193,7 @@ impl Problem {
 
 impl Serialize for Problem {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (status, slug, title) = self.kind.describe();
+        let (status, slug, title) = self.kind.status_slug_and_title();
         let mut map = serializer.serialize_map(Some(4 + self.members.len()))?;
         map.serialize_entry("type", &format_args!("urn:quorate:problem:{slug}"))?;
         map.serialize_entry("title", title)?;
@@ -235,14 +235,14 @@ impl IntoResponse for Problem {
 
 impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
-        let detail = with_full_stop(&with_hint(&rejection, hints::for_rejection(&rejection)));
+        let detail = with_full_stop(&with_hint(&rejection, hints::rejection_hint(&rejection)));
         let problem = |kind| Problem::new(kind, detail.clone());
         match rejection {
             Rejection::Malformed(_) => problem(ProblemKind::Malformed),
             Rejection::BadContext(_) => problem(ProblemKind::BadContext),
             Rejection::TooLarge { size, limit } => problem(ProblemKind::TooLarge)
-                .with("size", size)
-                .with("limit", limit),
+                .with_member("size", size)
+                .with_member("limit", limit),
             Rejection::ChangeBlocked(_) if rejection.is_conflict() => {
                 problem(ProblemKind::Conflict)
             }
@@ -250,28 +250,28 @@ impl From<Rejection> for Problem {
             | Rejection::BucketMismatch(_)
             | Rejection::ChangeBlocked(_) => problem(ProblemKind::InvalidArgument),
             Rejection::TooManySiblings { count, limit } => problem(ProblemKind::TooManySiblings)
-                .with("count", count)
-                .with("limit", limit),
+                .with_member("count", count)
+                .with_member("limit", limit),
             Rejection::SiblingsTooLarge { size, limit } => problem(ProblemKind::TooManySiblings)
-                .with("size", size)
-                .with("limit", limit),
+                .with_member("size", size)
+                .with_member("limit", limit),
             Rejection::Unavailable {
                 needed,
                 responded,
                 regions,
             } => problem(ProblemKind::Unavailable)
-                .with("needed", needed)
-                .with("responded", responded)
+                .with_member("needed", needed)
+                .with_member("responded", responded)
                 .with_regions(&regions),
             Rejection::NoReplicas(_) => problem(ProblemKind::Unavailable)
-                .with("needed", 1)
-                .with("responded", 0),
+                .with_member("needed", 1)
+                .with_member("responded", 0),
             Rejection::Overloaded => problem(ProblemKind::Overloaded),
             Rejection::Draining => problem(ProblemKind::Draining),
             Rejection::NodeRemoved => problem(ProblemKind::NodeRemoved),
             Rejection::DiskFailed(_) => problem(ProblemKind::DiskFailed),
             Rejection::LayoutMismatch { version } => {
-                problem(ProblemKind::LayoutMismatch).with("layout_version", version)
+                problem(ProblemKind::LayoutMismatch).with_member("layout_version", version)
             }
             Rejection::Corrupt(_) => problem(ProblemKind::Corrupt),
             Rejection::Recovering(_) => problem(ProblemKind::Recovering),
@@ -316,11 +316,11 @@ impl Problem {
             ProblemKind::QuorumTimeout,
             with_full_stop(&with_hint(&timeout, hint)),
         )
-        .with("needed", timeout.needed)
-        .with("responded", timeout.responded)
-        .with("timed_out", timeout.timed_out)
-        .with("cause", timeout.cause().name())
-        .with("may_have_written", json!(timeout.may_have_written))
+        .with_member("needed", timeout.needed)
+        .with_member("responded", timeout.responded)
+        .with_member("timed_out", timeout.timed_out)
+        .with_member("cause", timeout.cause().name())
+        .with_member("may_have_written", json!(timeout.may_have_written))
         .with_regions(&timeout.regions)
     }
 }
@@ -341,7 +341,8 @@ mod tests {
 
     #[test]
     fn the_standard_members_come_first() {
-        let problem = Problem::new(ProblemKind::KeyNotFound, "Nothing here.").with("count", 3);
+        let problem =
+            Problem::new(ProblemKind::KeyNotFound, "Nothing here.").with_member("count", 3);
         assert_eq!(
             serde_json::to_string(&problem).unwrap(),
             "{\"type\":\"urn:quorate:problem:key-not-found\",\"title\":\"Key not found\",\

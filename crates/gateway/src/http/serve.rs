@@ -67,7 +67,7 @@ pub async fn serve<F>(
     F: Future<Output = ()> + Send + 'static,
 {
     let graceful = GracefulShutdown::new();
-    // Each connection has a receiver.
+    // Each connection holds a receiver, through which it learns of the shutdown.
     let (shutdown_sender, closing) = watch::channel(false);
     let memory = RequestMemory::new(&limits);
     let on_accept = |stream, client, slot| {

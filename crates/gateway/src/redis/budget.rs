@@ -57,9 +57,9 @@ impl MemoryBudget {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// See [`ResourcePermit::assign`].
-    pub(crate) fn assign(&self, credential: &Arc<str>) -> bool {
-        self.lock().share.assign(credential)
+    /// Charges the budget to this credential. See [`ResourcePermit::assign_to_credential`].
+    pub(crate) fn assign_to_credential(&self, credential: &Arc<str>) -> bool {
+        self.lock().share.assign_to_credential(credential)
     }
 
     /// Reserves `bytes` more.
@@ -132,8 +132,8 @@ pub(crate) struct YieldBudget {
 }
 
 impl YieldBudget {
-    /// Accounts for processed bytes, and yields to other tasks when the slice is used up.
-    pub(crate) async fn spend(&mut self, bytes: usize) {
+    /// Accounts for processed bytes, and yields to other tasks after every `SLICE_BYTES`.
+    pub(crate) async fn record_work(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= SLICE_BYTES {
             self.bytes = 0;

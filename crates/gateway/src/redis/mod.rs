@@ -15,7 +15,7 @@
 //! *Invariant:* a command that is not in the table is rejected, and changes nothing.
 //!
 //! *Invariant:* the frontend reserves memory before it retains anything on a client's behalf, and
-//! yields to other tasks after each slice of work.
+//! regularly yields to other tasks during long-running work.
 
 mod budget;
 mod connection;

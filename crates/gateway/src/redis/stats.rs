@@ -75,7 +75,7 @@ impl Outcome {
 }
 
 /// Classifies an error for the statistics.
-pub(crate) fn outcome_of(error: &Error) -> Outcome {
+pub(crate) fn classify_error(error: &Error) -> Outcome {
     match error {
         Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
         Error::Unsupported(_) => Outcome::Unsupported,
@@ -151,7 +151,7 @@ impl RedisStats {
 
     /// Counts a command by the outcome of its reply, and logs the first rejection of each kind.
     pub(crate) fn count_reply(&self, name: &'static str, reply: &Reply) {
-        let outcome = reply.error().map_or(Outcome::Ok, outcome_of);
+        let outcome = reply.error().map_or(Outcome::Ok, classify_error);
         self.count(name, outcome);
         if outcome.is_rejection()
             && let Some(error) = reply.error()
@@ -200,7 +200,7 @@ impl RedisStats {
     }
 
     /// Counts a read of a key. It is a hit if the key has a value.
-    pub fn read_key(&self, is_hit: bool) {
+    pub fn count_key_read(&self, is_hit: bool) {
         let reads = if is_hit { &self.hits } else { &self.misses };
         reads.fetch_add(1, Ordering::Relaxed);
     }

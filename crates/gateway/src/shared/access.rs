@@ -77,7 +77,7 @@ impl RequestCredential {
 #[derive(Clone)]
 pub(crate) struct RestrictedBackend {
     backend: Arc<dyn Backend>,
-    /// `None` allows every request.
+    /// The client's credential. If `None`, every request is allowed.
     sender: Option<RequestCredential>,
     /// Limits the requests in flight at the backend, across all clients.
     requests: Arc<ResourcePool>,
@@ -137,7 +137,7 @@ impl RestrictedBackend {
     }
 
     /// Returns an empty permit that is charged to the sender's address and credential.
-    pub(crate) fn share_of(&self, resource: &Arc<ResourcePool>) -> ResourcePermit {
+    pub(crate) fn new_permit(&self, resource: &Arc<ResourcePool>) -> ResourcePermit {
         resource.permit_for(self.client, self.sender.as_ref().map(|sender| &sender.name))
     }
 
@@ -157,7 +157,7 @@ impl RestrictedBackend {
 
     /// Revalidates the sender's token, if any. Logs and returns the error if it is no longer
     /// accepted.
-    pub(crate) fn denied(&self) -> Option<AuthError> {
+    pub(crate) fn token_error(&self) -> Option<AuthError> {
         let denied = self.backend.credential(&self.sender.as_ref()?.token).err();
         denied.inspect(|denied| self.actor().credential_denied(denied))
     }
@@ -210,13 +210,13 @@ impl RestrictedBackend {
         if let Err(rejection) = self.authorize(&mut header, &request) {
             return Response::Rejected(rejection);
         }
-        // The node responds to these even if it is overloaded.
+        // The node responds to status requests even if it is overloaded.
         let is_status = matches!(
             request,
             Request::Status | Request::Layouts | Request::Describe
         );
         // If the client disconnects, this future is dropped, which releases the permit.
-        let mut permit = self.share_of(&self.requests);
+        let mut permit = self.new_permit(&self.requests);
         if !is_status && !permit.grow(1) {
             self.backend.count_shed();
             self.actor()
@@ -225,9 +225,9 @@ impl RestrictedBackend {
         }
         let origin = RequestSource {
             flow: self.flow(),
-            frontend_time: run_queue::take_time(),
+            frontend_time: run_queue::take_response_time(),
         };
-        let _in_flight = run_queue::begin(origin.flow);
+        let _in_flight = run_queue::mark_in_flight(origin.flow);
         let audit = self.actor().begin(&request);
         let mut response = self.backend.call_for(origin, header, request).await;
         if let Response::Status(status) = &mut response {
@@ -243,14 +243,14 @@ impl RestrictedBackend {
 
     fn flow(&self) -> Flow {
         match &self.sender {
-            Some(sender) => Flow::of(&*sender.name, self.prefers_backpressure),
-            None => Flow::of(&self.client, self.prefers_backpressure),
+            Some(sender) => Flow::for_client(&*sender.name, self.prefers_backpressure),
+            None => Flow::for_client(&self.client, self.prefers_backpressure),
         }
     }
 
     /// Marks the current task as having a request in flight, until the guard is dropped.
-    pub(crate) fn begin(&self) -> InFlightGuard {
-        run_queue::begin(self.flow())
+    pub(crate) fn mark_in_flight(&self) -> InFlightGuard {
+        run_queue::mark_in_flight(self.flow())
     }
 
     /// Admission control for a read or write whose body has not been read yet. Returns `None` if
@@ -258,8 +258,8 @@ impl RestrictedBackend {
     pub(crate) async fn begin_or_shed(&self) -> Option<InFlightGuard> {
         let flow = self.flow();
         if !run_queue::should_shed(flow) {
-            if !self.backend.sheds(flow) {
-                return Some(self.begin());
+            if !self.backend.would_shed(flow) {
+                return Some(self.mark_in_flight());
             }
             tokio::time::sleep(REJECTION_DELAY).await;
         }
@@ -267,8 +267,8 @@ impl RestrictedBackend {
         None
     }
 
-    /// Starts the `wanted` experiment, or returns the current one. Like the cluster status, this
-    /// requires the `metrics` role.
+    /// Starts the `wanted` fault injection experiment, or returns the current one. Like the cluster
+    /// status, this requires the `metrics` role.
     pub(crate) async fn experiment(
         &self,
         wanted: Option<Experiment>,

@@ -16,7 +16,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// The client of a request, for fair queueing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestSource {
-    /// The client's flow.
+    /// The fair-queueing flow to which the client's requests belong.
     pub flow: Flow,
     /// The time that the frontend has spent on the client's connection since its previous request,
     /// for example to encode the response.
@@ -48,7 +48,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Whether the backend would shed a read or a write of this flow. The gateway then sheds it
     /// before it reads the body.
-    fn sheds(&self, _flow: Flow) -> bool {
+    fn would_shed(&self, _flow: Flow) -> bool {
         false
     }
 
@@ -61,7 +61,7 @@ pub trait Backend: Send + Sync + 'static {
     /// A human-readable reason, which `/readyz` returns.
     fn ready(&self) -> Result<(), String>;
 
-    /// Starts the `wanted` experiment, if any. Returns the current one.
+    /// Starts the `wanted` fault injection experiment, if any. Returns the current experiment.
     ///
     /// # Errors
     /// If the cluster does not support experiments, or if this experiment is impossible.
@@ -70,7 +70,7 @@ pub trait Backend: Send + Sync + 'static {
         wanted: Option<Experiment>,
     ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
         let _ = wanted;
-        Box::pin(async { Err(no_experiments()) })
+        Box::pin(async { Err(experiments_unsupported()) })
     }
 
     /// The node's metrics as OpenMetrics text.
@@ -98,7 +98,7 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Receives the status of every response, for metrics.
-    fn responded(&self, _status: u16) {}
+    fn record_response_status(&self, _status: u16) {}
 }
 
 /// The simulated failures of a cluster.
@@ -114,7 +114,7 @@ pub struct Experiment {
 
 /// Returns the rejection for a cluster that does not support experiments.
 #[must_use]
-pub fn no_experiments() -> Rejection {
+pub fn experiments_unsupported() -> Rejection {
     Rejection::NotFound(MissingResource::Other(
         "failure simulation requires a `quorate dev` cluster".to_owned(),
     ))

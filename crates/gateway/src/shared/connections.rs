@@ -132,20 +132,22 @@ impl Drop for WatchGuard {
     }
 }
 
-/// An open connection, with its slot unless it is provisional.
+/// An open connection. It holds one of the frontend's connection slots unless it was accepted
+/// provisionally, beyond the limit.
 pub(crate) struct OpenConnection {
     client: ClientAddress,
     state: Mutex<State>,
     evicted: Notify,
-    /// See [`accept`].
+    /// The text to send if the connection exceeds the limit. See [`accept`].
     too_many: Option<&'static str>,
     pub(crate) stats: Arc<ConnectionStats>,
 }
 
 struct State {
-    /// Empty while the connection is provisional.
+    /// The permit for one connection slot. Empty while the connection is provisional.
     slot: ResourcePermit,
-    /// Whether it has sent a request that needs no slot.
+    /// Whether the connection has sent a health probe or administrative request, which needs no
+    /// slot.
     is_exempt: bool,
     is_evicted: bool,
 }
@@ -156,17 +158,19 @@ impl OpenConnection {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the connection has no slot.
+    /// Whether the connection was accepted beyond the limit, and holds no connection slot.
     pub(crate) fn is_provisional(&self) -> bool {
         self.state().slot.amount() == 0
     }
 
     /// Takes a slot if necessary, and charges it to the first credential that uses the connection.
     /// If this returns false, reject the request and close the connection.
-    pub(crate) fn claim(&self, credential: Option<&Arc<str>>) -> bool {
+    pub(crate) fn claim_slot(&self, credential: Option<&Arc<str>>) -> bool {
         let mut state = self.state();
         let slot = &mut state.slot;
-        if slot.credential().is_none() && credential.is_some_and(|name| !slot.assign(name)) {
+        if slot.credential().is_none()
+            && credential.is_some_and(|name| !slot.assign_to_credential(name))
+        {
             return false;
         }
         if slot.amount() == 0 && slot.try_grow(1, 0) {
@@ -178,7 +182,7 @@ impl OpenConnection {
 
     /// Exempts a provisional connection from its deadline, after a probe or an administrative
     /// request.
-    pub(crate) fn exempt(&self) {
+    pub(crate) fn exempt_from_deadline(&self) {
         self.state().is_exempt = true;
     }
 
@@ -259,7 +263,8 @@ impl ProvisionalConnections {
         for open in &waiting {
             *counts.entry(open.client).or_default() += 1;
         }
-        // Among equal elements, `max_by_key` returns the last.
+        // Iterate in reverse to find the oldest connection: among equal elements, `max_by_key`
+        // returns the last.
         let newest_first = waiting.iter().rev();
         let victim = newest_first.max_by_key(|c| (counts[&c.client], !c.state().is_exempt));
         if waiting.len() >= self.max / 2
@@ -289,7 +294,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
 ) {
     let run_queue = Arc::new(RunQueue::default());
     let mut listener = listener.into();
-    let slots = limits.connections();
+    let slots = limits.new_connection_pool();
     let mut provisional = ProvisionalConnections {
         connections: Vec::new(),
         max: (limits.connections_max / 8).clamp(16, 128),
@@ -313,7 +318,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
         let open = Arc::new(OpenConnection {
             client,
             state: Mutex::new(State {
-                slot: slots.share(Some(client)),
+                slot: slots.permit_for_address(Some(client)),
                 is_exempt: false,
                 is_evicted: false,
             }),
@@ -321,10 +326,10 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
             too_many,
             stats: Arc::clone(stats),
         });
-        if !open.claim(None) {
+        if !open.claim_slot(None) {
             if logged_at.is_none_or(|at| at.elapsed() >= REJECTION_LOG_INTERVAL) {
                 logged_at = Some(Instant::now());
-                let is_full = !slots.share(None).grow(1);
+                let is_full = !slots.permit_for_address(None).grow(1);
                 log_rejection(&listener, client, limits, is_full);
             }
             if provisional.connections.len() >= provisional.max / 4 * 3 {
@@ -342,7 +347,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         let serve = connect(stream, client, open);
-        tokio::spawn(run_queue.schedule(Flow::of(&Some(client), false), serve));
+        tokio::spawn(run_queue.schedule(Flow::for_client(&Some(client), false), serve));
     }
 }
 

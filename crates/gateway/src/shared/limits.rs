@@ -90,7 +90,7 @@ impl Limits {
     /// Creates a resource pool of size `max`, with per-client and per-credential limits of at least
     /// `min`.
     #[must_use]
-    pub fn shares(&self, resource: &'static str, max: usize, min: usize) -> Arc<ResourcePool> {
+    pub fn new_pool(&self, resource: &'static str, max: usize, min: usize) -> Arc<ResourcePool> {
         let [address_max, credential_max] = [self.client_percent, self.credential_percent]
             .map(|percent| resource_pool::percent_of(max, percent).max(min));
         let throttled_clients = Some((self.throttled_clients.clone(), resource));
@@ -98,18 +98,18 @@ impl Limits {
     }
 
     /// Creates the memory pool for watches and subscriptions.
-    pub(crate) fn watches(&self) -> Arc<ResourcePool> {
+    pub(crate) fn new_watch_pool(&self) -> Arc<ResourcePool> {
         let limits = Limits {
             credential_percent: self.watch_percent(),
             ..self.clone()
         };
         let max = self.response_memory_max();
-        limits.shares("watch memory", max, self.response_max())
+        limits.new_pool("watch memory", max, self.response_max())
     }
 
     /// Creates the memory pool for the encoded events that watches share. A full cache causes no
     /// rejections.
-    pub(crate) fn event_cache(&self) -> Arc<ResourcePool> {
+    pub(crate) fn new_event_cache_pool(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max() / 4;
         let [address_max, credential_max] = [self.client_percent, self.watch_percent()]
             .map(|percent| resource_pool::percent_of(max, percent));
@@ -122,20 +122,20 @@ impl Limits {
     }
 
     /// Creates the memory pool for partially received request bodies.
-    pub(crate) fn bodies(&self) -> Arc<ResourcePool> {
+    pub(crate) fn new_body_pool(&self) -> Arc<ResourcePool> {
         let max = self.body_memory_max();
-        self.shares("request memory", max, self.value_bytes_max)
+        self.new_pool("request memory", max, self.value_bytes_max)
     }
 
-    /// Returns the size of the [request body pool](Self::bodies).
+    /// Returns the size of the [request body pool](Self::new_body_pool).
     pub(crate) fn body_memory_max(&self) -> usize {
         self.body_bytes_max.max(self.value_bytes_max)
     }
 
     /// Creates the memory pool for responses.
-    pub(crate) fn responses(&self) -> Arc<ResourcePool> {
+    pub(crate) fn new_response_pool(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max();
-        self.shares("response memory", max, self.response_max())
+        self.new_pool("response memory", max, self.response_max())
     }
 
     /// Returns the size of the response pool: `response_bytes_max`, or the largest response if that
@@ -159,12 +159,12 @@ impl Limits {
     }
 
     /// Creates the pool that limits concurrent requests.
-    pub(crate) fn requests(&self) -> Arc<ResourcePool> {
-        self.shares("concurrent requests", self.requests_max, 1)
+    pub(crate) fn new_request_pool(&self) -> Arc<ResourcePool> {
+        self.new_pool("concurrent requests", self.requests_max, 1)
     }
 
     /// Creates the pool of connection slots.
-    pub(crate) fn connections(&self) -> Arc<ResourcePool> {
-        self.shares("connections", self.connections_max, 1)
+    pub(crate) fn new_connection_pool(&self) -> Arc<ResourcePool> {
+        self.new_pool("connections", self.connections_max, 1)
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 /// One or several listening sockets that serve one frontend, with the same limits.
 #[derive(Debug)]
 pub struct Listener {
-    /// Never empty.
+    /// The listening sockets. There is always at least one.
     sockets: Vec<TcpListener>,
     /// The index of the socket to poll first. It rotates so that no socket is starved.
     next: usize,

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-/// The bytes that must be transferred in a window at this minimum rate.
+/// Returns how many bytes must be transferred per `window` to sustain `bytes_per_second`.
 pub(crate) fn min_bytes_per_window(window: Duration, bytes_per_second: usize) -> usize {
     (window.as_secs_f64() * bytes_per_second as f64) as usize
 }

@@ -71,8 +71,8 @@ pub(crate) struct WatchAccount {
 impl WatchUsageTracker {
     pub(crate) fn new(limits: &Limits) -> WatchUsageTracker {
         WatchUsageTracker {
-            memory: limits.watches(),
-            cache_memory: limits.event_cache(),
+            memory: limits.new_watch_pool(),
+            cache_memory: limits.new_event_cache_pool(),
             throttles: Mutex::default(),
         }
     }
@@ -103,20 +103,21 @@ impl WatchUsageTracker {
 
 impl WatchAccount {
     /// A new permit for the account's memory.
-    pub(crate) fn share(&self) -> ResourcePermit {
-        self.memory.share_of(self.quota_key.clone())
+    pub(crate) fn memory_permit(&self) -> ResourcePermit {
+        self.memory.permit_for_quota_key(self.quota_key.clone())
     }
 
     /// A new permit for the account's encoded event cache. The cache has its own limit, so it never
     /// takes memory that a watch needs.
-    pub(crate) fn cache_share(&self) -> ResourcePermit {
-        self.cache_memory.share_of(self.quota_key.clone())
+    pub(crate) fn cache_permit(&self) -> ResourcePermit {
+        self.cache_memory
+            .permit_for_quota_key(self.quota_key.clone())
     }
 
-    /// Creates the budget for one watch of the client behind `backend`.
+    /// Creates the memory and rate budget for one watch of the client that uses `backend`.
     pub(crate) fn budget(&self, backend: &RestrictedBackend, quotas: &Arc<Quotas>) -> WatchBudget {
         WatchBudget {
-            memory: self.share(),
+            memory: self.memory_permit(),
             throttle: Arc::clone(&self.throttle),
             quotas: Arc::clone(quotas),
             backend: backend.clone(),
@@ -147,7 +148,7 @@ impl Budget for WatchBudget {
         let QuotaKey::Credential(name) = self.backend.quota_key() else {
             return true;
         };
-        self.backend.denied().is_none() && self.quotas.admit(&name).is_ok()
+        self.backend.token_error().is_none() && self.quotas.admit(&name).is_ok()
     }
 
     fn charge(&self, bytes: usize) {

@@ -22,11 +22,13 @@ pub struct Quotas {
     throttled_clients: ThrottledClients,
     requests: Rate,
     bytes: Rate,
-    /// Keyed by credential name. Only valid credentials get an entry, which bounds the map.
+    /// The remaining quotas, keyed by credential name. Only valid credentials get an entry, which
+    /// bounds the map.
     left: Mutex<BTreeMap<String, QuotaBalance>>,
 }
 
-/// A credential has used up a token bucket. Each protocol reports this in its own way.
+/// The error for a credential that has exceeded a rate limit. Each protocol reports it in its own
+/// way.
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaExceeded {
     /// The name of the setting whose limit was exceeded.
@@ -44,12 +46,12 @@ struct Rate(Option<f64>);
 struct QuotaBalance {
     requests: f64,
     bytes: f64,
-    /// When both numbers were last updated.
+    /// When `requests` and `bytes` were last refilled.
     at: Instant,
 }
 
 impl Rate {
-    /// 0 means no limit.
+    /// Creates a rate. A `per_second` of 0 means no limit.
     fn new(per_second: usize) -> Rate {
         Rate((per_second > 0).then_some(per_second as f64))
     }
@@ -136,7 +138,7 @@ impl Quotas {
     }
 
     /// Whether a bandwidth limit is configured.
-    pub(crate) fn limits_bytes(&self) -> bool {
+    pub(crate) fn has_bandwidth_limit(&self) -> bool {
         self.bytes.0.is_some()
     }
 
@@ -146,8 +148,9 @@ impl Quotas {
             return;
         };
         let mut balances = self.lock();
-        // Without a refill first, the next refill may cancel out this charge. That error is not
-        // worth a clock read if the charge is less than a millisecond's worth of the rate.
+        // Refilling before the charge needs a clock read. Without it, the next refill may cancel
+        // out this charge, which is acceptable if the charge is less than a millisecond's worth of
+        // the rate.
         if (count as f64) < rate / 1_000.0
             && let Some(balance) = balances.get_mut(credential)
         {

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_access::ThrottledClients;
 
-/// A client's address, compared by the unit that limits apply to: an IPv4 address, or an IPv6 /64
-/// network, because one machine commonly owns a whole /64.
+/// A client's address. For limits, addresses are equal if they are the same IPv4 address or in the
+/// same IPv6 /64 network, because one machine commonly owns a whole /64.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientAddress(IpAddr);
 
@@ -76,7 +76,7 @@ pub(crate) enum QuotaKey {
     Credential(Arc<str>),
 }
 
-/// The reserve is the limit divided by this number.
+/// The extra reserve for credentials is a pool's limit divided by this number.
 const RESERVE_DIVISOR: usize = 4;
 
 /// The limits of a resource, and how much of it each client uses.
@@ -147,7 +147,7 @@ pub(crate) fn percent_of(max: usize, percent: usize) -> usize {
 }
 
 impl ResourcePool {
-    /// Allows `max` in total, and the other amounts per address and per credential.
+    /// Creates a pool with the total limit `max`, and with limits per address and per credential.
     pub(crate) fn new(
         max: usize,
         address_max: usize,
@@ -176,22 +176,25 @@ impl ResourcePool {
     }
 
     /// Returns an empty permit for a client without a credential.
-    pub(crate) fn share(self: &Arc<Self>, address: Option<ClientAddress>) -> ResourcePermit {
+    pub(crate) fn permit_for_address(
+        self: &Arc<Self>,
+        address: Option<ClientAddress>,
+    ) -> ResourcePermit {
         self.permit_for(address, None)
     }
 
     /// Returns an empty permit for a credential, regardless of its address.
     #[must_use]
-    pub fn share_for(self: &Arc<Self>, credential: &Arc<str>) -> ResourcePermit {
+    pub fn permit_for_credential(self: &Arc<Self>, credential: &Arc<str>) -> ResourcePermit {
         self.permit_for(None, Some(credential))
     }
 
     /// Returns an empty permit for a quota key.
-    pub(crate) fn share_of(self: &Arc<Self>, quota_key: QuotaKey) -> ResourcePermit {
+    pub(crate) fn permit_for_quota_key(self: &Arc<Self>, quota_key: QuotaKey) -> ResourcePermit {
         match quota_key {
-            QuotaKey::Local => self.share(None),
-            QuotaKey::Address(address) => self.share(Some(address)),
-            QuotaKey::Credential(name) => self.share_for(&name),
+            QuotaKey::Local => self.permit_for_address(None),
+            QuotaKey::Address(address) => self.permit_for_address(Some(address)),
+            QuotaKey::Credential(name) => self.permit_for_credential(&name),
         }
     }
 
@@ -312,7 +315,7 @@ impl ResourcePermit {
 
     /// Transfers the permit to this credential. If that would exceed the per-credential limit,
     /// reports the credential as throttled and returns false.
-    pub(crate) fn assign(&mut self, name: &Arc<str>) -> bool {
+    pub(crate) fn assign_to_credential(&mut self, name: &Arc<str>) -> bool {
         let old = self.credential.as_ref();
         if old == Some(name) {
             return true;
@@ -368,18 +371,21 @@ mod tests {
     #[test]
     fn one_client_cannot_use_everything() {
         let pool = ResourcePool::new(10, 5, 10, None);
-        let mut greedy = pool.share(client("10.0.0.1"));
+        let mut greedy = pool.permit_for_address(client("10.0.0.1"));
         assert!(greedy.grow(3) && greedy.grow(2));
         assert!(
-            !pool.share(client("::ffff:10.0.0.1")).grow(1),
+            !pool.permit_for_address(client("::ffff:10.0.0.1")).grow(1),
             "the same address"
         );
-        let mut other = pool.share(client("10.0.0.2"));
+        let mut other = pool.permit_for_address(client("10.0.0.2"));
         assert!(other.grow(5));
-        assert!(!pool.share(client("10.0.0.3")).grow(1), "nothing is left");
+        assert!(
+            !pool.permit_for_address(client("10.0.0.3")).grow(1),
+            "nothing is left"
+        );
         drop(greedy);
         assert_eq!(pool.taken(), 5);
-        assert!(pool.share(None).grow(5));
+        assert!(pool.permit_for_address(None).grow(5));
         drop(other);
         assert_eq!(pool.taken(), 0);
         assert!(pool.lock().by_address.0.is_empty());
@@ -402,7 +408,7 @@ mod tests {
                 share
             });
             assert_eq!(held.each_ref().map(ResourcePermit::amount), [100, 20, 4]);
-            assert!(!pool.share(client("10.0.0.1")).grow(1));
+            assert!(!pool.permit_for_address(client("10.0.0.1")).grow(1));
             assert_eq!(throttled_clients.recent()[0].client, "a");
             drop(held);
             assert!(pool.lock().by_credential.0.is_empty());
@@ -415,16 +421,16 @@ mod tests {
         let name = Arc::<str>::from("a");
         let mut first = pool.permit_for(client("10.0.0.1"), Some(&name));
         assert!(first.grow(3) && !first.grow(1));
-        let mut second = pool.share(client("10.0.0.2"));
-        assert!(second.grow(1) && !second.assign(&name));
+        let mut second = pool.permit_for_address(client("10.0.0.2"));
+        assert!(second.grow(1) && !second.assign_to_credential(&name));
         first.shrink(1);
-        assert!(second.assign(&name) && !first.grow(1));
+        assert!(second.assign_to_credential(&name) && !first.grow(1));
     }
 
     #[test]
     fn the_largest_limit_does_not_overflow() {
         let full = ResourcePool::new(usize::MAX, percent_of(usize::MAX, 100), 0, None);
-        assert!(full.share(client("10.0.0.1")).grow(usize::MAX));
+        assert!(full.permit_for_address(client("10.0.0.1")).grow(usize::MAX));
     }
 
     #[test]

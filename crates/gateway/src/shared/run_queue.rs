@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 use quorate_protocol::{FairQueue, Flow};
 use tokio::task::yield_now;
 
-/// No further task is started once tasks have run for this long in the current slice.
+/// The length of a time slice. Once the frontend's tasks have run this long, further tasks wait for
+/// the next slice.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// A request is late if its task has waited this long.
 const WAIT_TARGET: Duration = Duration::from_millis(20);
@@ -58,13 +59,13 @@ pub(crate) struct RunQueue(Mutex<QueueState>);
 #[derive(Default)]
 struct QueueState {
     waiting: FairQueue<SchedulingClass, Waiter>,
-    /// The time that tasks have run in this slice.
+    /// How long tasks have run in the current time slice.
     used: Duration,
     /// When the queue became non-empty. [`RunQueue::dispatch`] runs while this is set.
     waiting_since: Option<Instant>,
-    /// The number of [`InFlightGuard`] guards.
+    /// The number of live [`InFlightGuard`]s, across all connections.
     begun: usize,
-    /// The queue sheds until this time.
+    /// The queue sheds late requests until this time.
     sheds_until: Option<Instant>,
     late: LateRequestCounts,
     /// Counts the turns in which the newest task is preferred.
@@ -124,11 +125,12 @@ struct ConnectionRunState {
 
 #[derive(Default)]
 struct ConnectionState {
-    /// The flow of its latest request.
+    /// The fair-queueing flow of the connection's latest request.
     flow: Flow,
-    /// The number of its [`InFlightGuard`] guards.
+    /// The number of the connection's live [`InFlightGuard`]s.
     begun: usize,
-    /// The time that its tasks have spent on admitted requests since the last [`take_time`].
+    /// The time that the connection's tasks have spent on admitted requests since the last
+    /// [`take_response_time`].
     ran: Duration,
 }
 
@@ -153,7 +155,8 @@ impl ConnectionRunState {
     }
 }
 
-/// Nothing panics under these locks. The queue is always locked last.
+/// Locks a mutex, ignoring poisoning, because nothing panics under this module's locks. Lock order:
+/// the queue's mutex is always locked last.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -175,7 +178,8 @@ impl RunQueue {
     /// Grants turns until no task waits.
     async fn dispatch(self: Arc<Self>) {
         loop {
-            // The first yield lets the node receive, and the second one lets it send.
+            // Yield twice: the first yield lets the node on this thread receive messages, and the
+            // second lets it send.
             yield_now().await;
             yield_now().await;
             lock(&self.0).used = Duration::ZERO;
@@ -280,7 +284,7 @@ impl Task {
 /// A future that is polled only when the run queue grants it a turn. It must be the top-level
 /// future of its task.
 pub(crate) struct ScheduledFuture<F> {
-    /// `None` outside of a frontend.
+    /// The task's scheduling state. `None` if the future runs outside of a frontend.
     task: Option<Arc<Task>>,
     future: Pin<Box<F>>,
 }
@@ -334,7 +338,7 @@ fn current_task() -> Option<Arc<Task>> {
 }
 
 /// Wraps a new task's future so that it is scheduled as part of the current task's connection.
-pub(crate) fn inherit<F>(future: F) -> ScheduledFuture<F> {
+pub(crate) fn schedule_in_current_connection<F>(future: F) -> ScheduledFuture<F> {
     match current_task() {
         Some(parent) => Arc::clone(&parent.connection).schedule(future),
         None => ScheduledFuture {
@@ -356,7 +360,7 @@ pub(crate) fn should_shed(flow: Flow) -> bool {
 
 /// Marks the current connection as having a request of this flow in flight, until the guard is
 /// dropped.
-pub(crate) fn begin(flow: Flow) -> InFlightGuard {
+pub(crate) fn mark_in_flight(flow: Flow) -> InFlightGuard {
     let connection = current_task().map(|task| Arc::clone(&task.connection));
     InFlightGuard(connection.inspect(|connection| {
         let mut state = lock(&connection.state);
@@ -366,7 +370,7 @@ pub(crate) fn begin(flow: Flow) -> InFlightGuard {
     }))
 }
 
-/// See [`begin`].
+/// Marks a connection as having a request in flight, until dropped. Created by [`mark_in_flight`].
 pub(crate) struct InFlightGuard(Option<Arc<ConnectionRunState>>);
 
 impl Drop for InFlightGuard {
@@ -380,7 +384,7 @@ impl Drop for InFlightGuard {
 
 /// The time that the current connection has spent on responses since the last call. Rejections do
 /// not count, because shedding would otherwise make the client's other requests look expensive.
-pub(crate) fn take_time() -> Duration {
+pub(crate) fn take_response_time() -> Duration {
     current_task().map_or(Duration::ZERO, |task| {
         std::mem::take(&mut lock(&task.connection.state).ran)
     })
@@ -392,17 +396,19 @@ mod tests {
 
     use super::*;
 
-    /// Starts 300 tasks of one flow. Each spins for a full slice, and then increments the returned
-    /// counter.
+    /// Starts 300 tasks of one flow. Each spins for a full time slice, and then increments the
+    /// returned counter.
     fn start_heavy_tasks(queue: &Arc<RunQueue>) -> Arc<AtomicUsize> {
         let done = Arc::new(AtomicUsize::new(0));
         for _ in 0..300 {
             let done = Arc::clone(&done);
-            tokio::spawn(queue.schedule(Flow::of("heavy", false), async move {
-                let began = Instant::now();
-                while began.elapsed() < TIME_SLICE {}
-                done.fetch_add(1, Relaxed);
-            }));
+            tokio::spawn(
+                queue.schedule(Flow::for_client("heavy", false), async move {
+                    let began = Instant::now();
+                    while began.elapsed() < TIME_SLICE {}
+                    done.fetch_add(1, Relaxed);
+                }),
+            );
         }
         done
     }
@@ -415,9 +421,9 @@ mod tests {
             let done = Arc::clone(&done);
             async move { done.load(Relaxed) }
         };
-        let light = tokio::spawn(queue.schedule(Flow::of("light", false), count()));
+        let light = tokio::spawn(queue.schedule(Flow::for_client("light", false), count()));
         let unscheduled = tokio::spawn(count());
-        let behind = tokio::spawn(queue.schedule(Flow::of("heavy", false), count()));
+        let behind = tokio::spawn(queue.schedule(Flow::for_client("heavy", false), count()));
         assert!(unscheduled.await.unwrap() < 10);
         assert!(light.await.unwrap() < 10);
         assert_eq!(behind.await.unwrap(), 300);
@@ -441,7 +447,7 @@ mod tests {
     fn a_standing_queue_sheds_only_its_busiest_flows() {
         let queue = Arc::<RunQueue>::default();
         let since = Instant::now();
-        let [greedy, modest] = ["greedy", "modest"].map(|name| Flow::of(name, false));
+        let [greedy, modest] = ["greedy", "modest"].map(|name| Flow::for_client(name, false));
         let task = queue.schedule(greedy, ()).task.unwrap();
         let class = task.connection.class();
         let mut state = QueueState {

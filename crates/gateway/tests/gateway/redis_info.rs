@@ -49,7 +49,7 @@ async fn info_has_the_fields_that_tools_read() {
         stats.count("set", outcome);
     }
     for is_hit in [true, true, false] {
-        stats.read_key(is_hit);
+        stats.count_key_read(is_hit);
     }
     let (_store, address) = start(stats).await;
     let info = send_request(address, "INFO all").await;

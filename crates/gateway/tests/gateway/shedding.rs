@@ -23,7 +23,7 @@ impl Backend for OverloadedStore {
         self.store.call(header, request)
     }
 
-    fn sheds(&self, _flow: Flow) -> bool {
+    fn would_shed(&self, _flow: Flow) -> bool {
         true
     }
 

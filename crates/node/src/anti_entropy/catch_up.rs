@@ -36,7 +36,7 @@ pub(crate) struct RegionCatchUpState {
 }
 
 impl RegionCatchUpState {
-    /// When the next step is due.
+    /// When the next group of replicas starts its comparisons: first the chosen ones, then all.
     pub(crate) fn next_at(&self) -> Time {
         self.chosen_at.map_or(self.all_at, |at| at.min(self.all_at))
     }

@@ -44,8 +44,9 @@ use crate::time::Time;
 /// The maximum number of ranges per request. The response has up to 256 hashes or 64 keys per
 /// range, which totals about 80 KB of hashes, or 1 MB of maximum-length keys.
 const BATCH_RANGES_MAX: usize = 16;
-/// The maximum number of leaves that one request reads, measured in slices. Its last range may
-/// exceed this. The limit keeps responses within their timeout, however large the vnode is.
+/// The maximum number of Merkle leaves that one request reads, as a multiple of
+/// `Limits::slice_units`. The request's last range may exceed this. The limit keeps responses
+/// within their timeout, however large the vnode is.
 const PARTS_SLICES_MAX: usize = 4;
 /// The maximum number of keys per page of tombstones. Each side reads their records in one step.
 pub(crate) const TOMBSTONES_PER_PAGE: usize = 64;
@@ -65,7 +66,7 @@ pub(crate) struct Exchange {
     pub(crate) peer: NodeId,
     pub(crate) began: Time,
     pub(crate) step: ExchangePhase,
-    /// The response of each side in this step.
+    /// The replies to the current request, from the local replica and from the peer.
     responses: SmallMap<NodeId, MaintenanceReply>,
     /// Whether this node adopts the dots that the peer had seen, because the vnode is recovering or
     /// bootstrapping.
@@ -83,7 +84,7 @@ pub(crate) struct Exchange {
     tombstones_requested: bool,
     /// The cursor for the next page of the peer's tombstones, or `None` after the last page.
     tombstones_from: Option<Bytes>,
-    /// Tombstones of keys whose whole records must be merged first.
+    /// The peer's tombstones that cannot be merged until the whole records of their keys are.
     pub(crate) removed: BTreeMap<(BucketId, Bytes), DotSet>,
     /// Whether this node hands over the vnode, and ignores what the other replica returns.
     pub(crate) is_final_sync: bool,
@@ -110,7 +111,7 @@ pub(crate) struct Exchange {
     pub(crate) stream: Option<StreamState>,
     /// Whether the exchange has requested a stream, which it does at most once.
     pub(crate) has_tried_stream: bool,
-    /// The prefetch of the rows that the next step reads.
+    /// The prefetch of the rows that the exchange reads next.
     pub(crate) prefetch: Prefetch,
 }
 
@@ -212,7 +213,7 @@ impl AntiEntropy {
     ) {
         if let Some(mut exchange) = self.in_progress.remove(&vnode) {
             self.release_budget(&mut exchange);
-            self.interrupt(cx, &exchange, cause);
+            self.interrupt_exchange(cx, &exchange, cause);
         }
     }
 
@@ -335,7 +336,7 @@ impl AntiEntropy {
             _ => false,
         };
         if !is_valid {
-            return self.interrupt(cx, &exchange, Cause::abnormal("invalid reply"));
+            return self.interrupt_exchange(cx, &exchange, Cause::abnormal("invalid reply"));
         }
         self.take_next_step(cx, exchange);
     }
@@ -347,7 +348,7 @@ impl AntiEntropy {
         let vnode = exchange.vnode;
         let peer = exchange.peer;
         if cx.is_paused(vnode) {
-            return self.interrupt(cx, &exchange, Cause::expected("vnode is paused"));
+            return self.interrupt_exchange(cx, &exchange, Cause::expected("vnode is paused"));
         }
         exchange.is_routine =
             exchange.is_routine && self.routine.contains((vnode, peer)) && !cx.may_be_behind(vnode);
@@ -371,7 +372,8 @@ impl AntiEntropy {
             return;
         }
         if !exchange.keys.is_empty() && !self.has_budget(now, peer) {
-            // Rows that are cached now may be evicted before the budget allows the step.
+            // Discard any prefetch: its rows could be evicted before the byte budget allows the
+            // exchange to continue.
             exchange.step = ExchangePhase::AwaitsBudget;
             exchange.prefetch = Prefetch::default();
             return self.store_exchange(exchange);
@@ -394,7 +396,11 @@ impl AntiEntropy {
                 // The peer has data for a bucket generation that is unknown here, so it also has
                 // the bucket's entry.
                 cx.request_bucket_table(peer);
-                return self.interrupt(cx, &exchange, Cause::expected("bucket table is outdated"));
+                return self.interrupt_exchange(
+                    cx,
+                    &exchange,
+                    Cause::expected("bucket table is outdated"),
+                );
             }
             if !cx.is_accessible(bucket, vnode.keyspace) {
                 exchange.dropped_keys += 1;
@@ -402,12 +408,12 @@ impl AntiEntropy {
                 let may_wait = now.since(equal_at.unwrap_or_default()) < PURGE_AWAITED_MAX;
                 if exchange.dropped_keys >= DROPPED_KEYS_MAX && may_wait {
                     let cause = Cause::expected("waiting for the purge of a dropped bucket");
-                    return self.interrupt(cx, &exchange, cause);
+                    return self.interrupt_exchange(cx, &exchange, cause);
                 }
                 continue;
             }
             let Ok(record) = cx.replica.load_record(vnode, bucket, &key) else {
-                // Loading has marked a corrupt record for repair.
+                // Loading the record has already marked it for repair if it is corrupt.
                 exchange.must_repeat = true;
                 continue;
             };
@@ -531,7 +537,7 @@ impl AntiEntropy {
         cx.replica.set_peer_seen(vnode, None);
         if exchange.must_repeat {
             let cause = Cause::expected("records are unreadable or await a missing-value check");
-            return self.interrupt(cx, &exchange, cause);
+            return self.interrupt_exchange(cx, &exchange, cause);
         }
         if exchange.is_final_sync {
             self.final_syncs.remove(&(vnode, peer));
@@ -547,7 +553,7 @@ impl AntiEntropy {
                     .record_completed_exchange(vnode, peer, seen, &others)
             };
             if let Err(rejection) = result {
-                return self.interrupt(cx, &exchange, rejection.into());
+                return self.interrupt_exchange(cx, &exchange, rejection.into());
             }
         }
         if exchange.is_peer_intact {
@@ -583,7 +589,12 @@ impl AntiEntropy {
     }
 
     /// Ends an exchange that cannot be finished, and queues it for a retry.
-    pub(crate) fn interrupt(&mut self, cx: &mut NodeContext, exchange: &Exchange, cause: Cause) {
+    pub(crate) fn interrupt_exchange(
+        &mut self,
+        cx: &mut NodeContext,
+        exchange: &Exchange,
+        cause: Cause,
+    ) {
         let now = cx.now;
         let Exchange { vnode, peer, .. } = *exchange;
         cx.forget_requests(&RequestPurpose::Exchange(vnode));

@@ -100,10 +100,10 @@ impl AntiEntropy {
             }
             let found = cx
                 .replica
-                .tombstones_of(vnode, Some(from), BATCH_TOMBSTONES_MAX);
+                .scan_tombstones(vnode, Some(from), BATCH_TOMBSTONES_MAX);
             let (keys, next) = match found {
                 Ok(page) => page,
-                Err(rejection) => return self.interrupt(cx, &exchange, rejection.into()),
+                Err(rejection) => return self.interrupt_exchange(cx, &exchange, rejection.into()),
             };
             exchange.unsent_tombstones = next;
             if !keys.is_empty() {

@@ -57,7 +57,8 @@ const EXCHANGES_MAX: usize = 256;
 const PER_PEER_MAX: usize = 48;
 /// The delay before retrying an interrupted exchange.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The assumed size of a record that this node lacks, until the first ones arrive.
+/// The assumed size of a record that this node lacks, until it has received some and knows their
+/// average size.
 const RECORD_BYTES: u64 = 64 * 1024;
 /// The maximum burst of unused budget, expressed as its refill time. If this were less than a round
 /// trip, a node that waits for responses could not use its whole budget.
@@ -92,8 +93,9 @@ pub(crate) struct AntiEntropy {
     retries: ExchangeQueue<()>,
     last_retry: Option<(VnodeId, NodeId)>,
     retry_at: Time,
-    /// The peer whose roots were compared last, and when to compare with the next one.
+    /// The peer whose Merkle roots were compared last.
     last_peer: Option<NodeId>,
+    /// When to compare Merkle roots with the next peer.
     next_peer_at: Time,
     /// The pending catch-up with other regions after a network partition.
     catch_up: Option<RegionCatchUpState>,
@@ -109,7 +111,7 @@ pub(crate) struct AntiEntropy {
     demands: VecDeque<OnDemandRepair>,
     /// The outstanding final syncs, as pairs of an outgoing vnode and one of its new replicas.
     final_syncs: BTreeSet<(VnodeId, NodeId)>,
-    /// The totals of all exchanges.
+    /// The accumulated statistics of all exchanges.
     totals: RepairSummary,
 }
 
@@ -153,7 +155,7 @@ impl Worker for AntiEntropy {
             return if cx.is_up(exchange.peer) {
                 self.take_next_step(cx, exchange)
             } else {
-                self.interrupt(cx, &exchange, Cause::expected("peer is unreachable"))
+                self.interrupt_exchange(cx, &exchange, Cause::expected("peer is unreachable"))
             };
         }
         if self.in_progress.len() >= EXCHANGES_MAX {
@@ -170,12 +172,12 @@ impl Worker for AntiEntropy {
 }
 
 impl AntiEntropy {
-    /// The totals of all exchanges.
+    /// Returns the accumulated statistics of all exchanges.
     pub(crate) fn totals(&self) -> RepairSummary {
         self.totals.clone()
     }
 
-    /// Stores an exchange until its next response, slice or timer resumes it.
+    /// Stores a running exchange until a response, a merge job or a timer resumes it.
     pub(crate) fn store_exchange(&mut self, exchange: Exchange) {
         // A recovering vnode adopts the dots of only one peer at a time.
         let previous = self.in_progress.insert(exchange.vnode, exchange);
@@ -323,7 +325,7 @@ impl AntiEntropy {
         cx.update_regions();
         for (_, mut exchange) in std::mem::take(&mut self.in_progress) {
             self.release_budget(&mut exchange);
-            self.interrupt(
+            self.interrupt_exchange(
                 cx,
                 &exchange,
                 Cause::expected("layout change or state loss"),
@@ -354,7 +356,7 @@ impl AntiEntropy {
         for vnode in vnodes {
             if let Some(mut exchange) = self.in_progress.remove(&vnode) {
                 self.release_budget(&mut exchange);
-                self.interrupt(cx, &exchange, Cause::expected("peer is unreachable"));
+                self.interrupt_exchange(cx, &exchange, Cause::expected("peer is unreachable"));
             }
         }
     }
@@ -447,7 +449,7 @@ impl AntiEntropy {
         exchange.is_final_sync = self.final_syncs.contains(&(vnode, peer));
         exchange.unsent_tombstones = exchange
             .is_final_sync
-            .then(|| tombstone_index::start_of(vnode));
+            .then(|| tombstone_index::first_position(vnode));
         log_debug!(
             cx,
             "exchange started",

@@ -75,7 +75,12 @@ impl OnDemandRepair {
 
 impl AntiEntropy {
     /// Accepts the request of a node to exchange a vnode with all its other replicas.
-    pub(crate) fn on_demand(&mut self, cx: &mut NodeContext, waiter: Waiter, vnode: VnodeId) {
+    pub(crate) fn on_repair_request(
+        &mut self,
+        cx: &mut NodeContext,
+        waiter: Waiter,
+        vnode: VnodeId,
+    ) {
         let rejection = if !cx.config.maintenance {
             Some(Rejection::InvalidArgument(
                 "anti-entropy is disabled on this node".to_owned(),

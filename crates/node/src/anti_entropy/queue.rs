@@ -6,10 +6,11 @@ use quorate_ring::NodeId;
 
 use crate::small_map::SmallMap;
 
-/// Pairs of a vnode and a peer, each with a value. `K` is generic so that a test can count steps.
+/// Pairs of a vnode and a peer, each with a value. The vnode type `K` is generic so that a test can
+/// count comparisons.
 #[derive(Debug)]
 pub(super) struct ExchangeQueue<V, K = VnodeId> {
-    /// Sorted. A vector allows a random choice in constant time.
+    /// The queued pairs, in ascending order. A vector allows a random choice in constant time.
     pairs: Vec<((K, NodeId), V)>,
     /// The number of pairs per peer.
     counts: SmallMap<NodeId, usize>,
@@ -84,7 +85,7 @@ impl<V, K: Ord + Copy> ExchangeQueue<V, K> {
             .any(|(_, peer)| is_peer(peer))
     }
 
-    /// The index of the first pair after this one.
+    /// Returns the index of the first queued pair that sorts after `pair`.
     pub(super) fn index_after(&self, pair: (K, NodeId)) -> usize {
         self.pairs.partition_point(|(other, _)| *other <= pair)
     }
@@ -139,7 +140,7 @@ mod tests {
 
     /// Counts the steps needed to exchange all vnodes with one peer, which is busy after each
     /// exchange begins.
-    fn steps_of_round(vnodes: usize) -> usize {
+    fn comparisons_per_round(vnodes: usize) -> usize {
         let steps = Cell::new(0);
         let counted = |result: bool| {
             steps.set(steps.get() + 1);
@@ -161,8 +162,8 @@ mod tests {
 
     #[test]
     fn a_round_is_not_quadratic_in_the_number_of_vnodes() {
-        let small = steps_of_round(256);
-        let large = steps_of_round(16 * 256);
+        let small = comparisons_per_round(256);
+        let large = comparisons_per_round(16 * 256);
         assert!(large < 32 * small, "{small} and {large} steps");
     }
 }

@@ -30,9 +30,9 @@ impl AntiEntropy {
     ) {
         exchange.step = step;
         // If the job queue is full, interrupt the exchange. It is retried later.
-        let job = Job::Merge(WorkClass::of_exchange(exchange.is_routine), exchange.vnode);
+        let job = Job::Merge(WorkClass::for_exchange(exchange.is_routine), exchange.vnode);
         if let Err(rejection) = cx.add_job(None, Time(u64::MAX), job) {
-            return self.interrupt(cx, &exchange, rejection.into());
+            return self.interrupt_exchange(cx, &exchange, rejection.into());
         }
         self.store_exchange(exchange);
     }
@@ -68,8 +68,8 @@ impl AntiEntropy {
         prefetch::prefetch_targets(rows)
     }
 
-    /// Merges about `units` units of work, and returns whether more remains. After the last slice,
-    /// the exchange takes its next step.
+    /// Merges about `units` units of work, and returns whether more remains. After the last time
+    /// slice, the exchange takes its next step.
     pub(crate) fn merge_slice(
         &mut self,
         cx: &mut NodeContext,
@@ -87,7 +87,7 @@ impl AntiEntropy {
             ExchangePhase::CompareTombstones(page) => {
                 match self.process_peer_tombstones(cx, &mut exchange, page) {
                     Ok(()) => self.take_next_step(cx, exchange),
-                    Err(cause) => self.interrupt(cx, &exchange, cause),
+                    Err(cause) => self.interrupt_exchange(cx, &exchange, cause),
                 }
                 return false;
             }
@@ -99,7 +99,7 @@ impl AntiEntropy {
             }
         };
         if let Err(cause) = self.merge_returned_records(cx, &mut exchange, &mut records, units) {
-            self.interrupt(cx, &exchange, cause);
+            self.interrupt_exchange(cx, &exchange, cause);
             return false;
         }
         if records.is_empty() {
@@ -111,7 +111,7 @@ impl AntiEntropy {
         true
     }
 
-    /// Merges about `units` units of the records that the peer returned.
+    /// Merges the records that the peer returned, for about `units` work units.
     fn merge_returned_records(
         &mut self,
         cx: &mut NodeContext,

@@ -55,7 +55,7 @@ impl RootComparisonTable {
         self.extend(pairs);
     }
 
-    /// Schedules one pair.
+    /// Queues the root comparison of one vnode with one peer.
     pub(crate) fn queue(&mut self, pair: VnodePeer) {
         let (vnode, node) = pair;
         self.due.entry(node).or_default().insert(vnode);

@@ -34,10 +34,10 @@ pub(crate) struct RecheckSchedule {
 #[derive(Debug, Default)]
 struct RecheckState {
     count: u32,
-    /// The difference of the last roots. Roots are sums, so a write that both sides have does not
-    /// change it.
+    /// The difference between the two root hashes at the last comparison. Root hashes are sums, so
+    /// a write that both replicas have does not change the difference.
     difference: Option<u128>,
-    /// Comparisons before this time do not count.
+    /// A mismatch before this time does not count towards `COMPARISONS_MAX`.
     counts_from: Time,
     is_waiting: bool,
 }

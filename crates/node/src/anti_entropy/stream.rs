@@ -33,11 +33,11 @@ use crate::replica::units::{cost, rejected};
 use crate::replica::unreadable;
 use crate::time::Time;
 
-/// The cost of merging a streamed key, in units. The bytes of its record cost extra.
+/// The cost of merging a streamed key, in work units. The bytes of its record cost extra.
 const KEY_UNITS: usize = 5;
 
 impl StreamState {
-    /// Returns the keys that the next slice of `units` units can merge.
+    /// Returns the keys that the next time slice can merge with a budget of `units` work units.
     pub(crate) fn next_keys(&self, units: usize) -> impl KeyIterator<'_> {
         self.records
             .iter()
@@ -161,7 +161,7 @@ impl AntiEntropy {
         if keys < request.keys_min || (request.keys_min > 0 && self.awaits_stream(cx, vnode)) {
             return reply(None);
         }
-        let is_wanted = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
+        let is_wanted = |bucket| cx.buckets.generation_keyspace(bucket) == Some(vnode.keyspace);
         let page = cx
             .replica
             .record_page(vnode.partition, &request.from, units, is_wanted);
@@ -188,7 +188,7 @@ impl AntiEntropy {
         let Some(from) = stream.next.clone() else {
             return match cx.replica.end_stream(vnode) {
                 Ok(()) => self.restart_after_stream(cx, exchange),
-                Err(rejection) => self.interrupt(cx, &exchange, rejection.into()),
+                Err(rejection) => self.interrupt_exchange(cx, &exchange, rejection.into()),
             };
         };
         let request = MaintenanceRequest::Stream(StreamRequest {
@@ -240,14 +240,18 @@ impl AntiEntropy {
             .any(|record| cx.buckets.is_unknown_generation(record.bucket))
         {
             cx.request_bucket_table(exchange.peer);
-            return self.interrupt(cx, &exchange, Cause::expected("bucket table is outdated"));
+            return self.interrupt_exchange(
+                cx,
+                &exchange,
+                Cause::expected("bucket table is outdated"),
+            );
         }
         // Reject duplicate keys, because a merge does not see earlier records of its own commit.
         let from = exchange.stream.as_ref().and_then(|s| s.next.as_ref());
         if !records.is_sorted_by(|a, b| (a.bucket, &a.key) < (b.bucket, &b.key))
             || page.next.as_ref().is_some_and(|next| Some(next) <= from)
         {
-            return self.interrupt(
+            return self.interrupt_exchange(
                 cx,
                 &exchange,
                 Cause::abnormal("stream page is out of order"),
@@ -255,7 +259,7 @@ impl AntiEntropy {
         }
         let job = Job::Merge(WorkClass::Repair, vnode);
         if let Err(rejection) = cx.add_job(None, Time(u64::MAX), job) {
-            return self.interrupt(cx, &exchange, rejection.into());
+            return self.interrupt_exchange(cx, &exchange, rejection.into());
         }
         let sender_keys = page.keys.min(u32::MAX.into());
         if exchange.stream.as_ref().is_some_and(|s| s.keys_min > 0) {
@@ -272,7 +276,7 @@ impl AntiEntropy {
         self.store_exchange(exchange);
     }
 
-    /// Merges about `units` units of the page's records. Returns whether more remain.
+    /// Merges the page's records for about `units` work units. Returns whether more remain.
     pub(crate) fn merge_page_slice(
         &mut self,
         cx: &mut NodeContext,
@@ -293,7 +297,7 @@ impl AntiEntropy {
             }
         }
         if let Err(rejection) = cx.replica.merge_streamed(vnode, &records) {
-            self.interrupt(cx, &exchange, rejection.into());
+            self.interrupt_exchange(cx, &exchange, rejection.into());
             return false;
         }
         exchange.cost.keys += records.len() as u64;

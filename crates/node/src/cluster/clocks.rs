@@ -9,7 +9,7 @@
 //! the median of all live nodes, including itself. Two synchronized clocks thus differ by at most
 //! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX). An even number of clocks has two medians, and
 //! a clock must be near both. If two halves disagree, neither can know which is wrong, so both
-//! reject such writes.
+//! reject writes that store a timestamp.
 //!
 //! Node failures must not make a skewed clock appear synchronized:
 //!
@@ -105,7 +105,7 @@ pub(crate) struct ClockSkewMonitor {
     is_outvoted: bool,
     /// The peers that report being outvoted.
     outvoted_peers: BTreeSet<NodeId>,
-    /// The local clock when peers last confirmed it.
+    /// The local clock's reading at `Time(0)`, as of the last time that peers confirmed it.
     confirmed: Option<i64>,
     /// The peers whose clocks contradicted the local clock in the last comparison.
     disagreeing_peers: Vec<NodeId>,
@@ -120,7 +120,7 @@ pub(crate) struct ClockSkewMonitor {
 impl ClockSkewMonitor {
     /// Creates the monitor at startup. `majority` holds the peers that outvoted this node before
     /// the restart, if any.
-    pub(crate) fn after_start(majority: BTreeSet<NodeId>) -> Self {
+    pub(crate) fn at_startup(majority: BTreeSet<NodeId>) -> Self {
         ClockSkewMonitor {
             is_outvoted: !majority.is_empty(),
             majority,
@@ -189,7 +189,7 @@ impl ClockSkewMonitor {
         if vote == ClockVote::Tied && self.awaits_majority(own, &up, skew_limit) {
             vote = ClockVote::Outvoted;
         } else if vote == ClockVote::Tied {
-            // Nodes that are down must not cause a tie.
+            // Repeat the vote among the reachable nodes, so that down nodes cannot cause a tie.
             voters = up.clone();
             vote = self.vote(own, &voters, skew_limit);
         }
@@ -232,8 +232,8 @@ impl ClockSkewMonitor {
         self.majority = voters;
     }
 
-    /// Whether this node is outvoted, and no member of that majority that still contradicts `own`
-    /// is up. All clocks in `up` must be known.
+    /// Whether this node is outvoted, and all members of the outvoting majority that still
+    /// contradict its clock `own` are down. The clocks of all nodes in `up` must be known.
     fn awaits_majority(&self, own: i64, up: &BTreeSet<NodeId>, skew_limit: Duration) -> bool {
         let reachable = self.majority.intersection(up);
         let mut clocks = reachable.filter_map(|node| self.others.get(node));
@@ -357,7 +357,7 @@ mod tests {
         let up: Vec<_> = (0..others.len() as u64).map(NodeId).collect();
         clocks.compare(up.len().max(1), &up, SKEW_LIMIT);
         let state = clocks.state(true);
-        // There is another node, even if its clock is unknown.
+        // Count at least one peer, even if no peer has reported its clock.
         let wall_clock = clocks.wall_clock(now, 1 + others.len().max(1), SKEW_LIMIT);
         assert_eq!(
             wall_clock.expired_up_to_ms > 0,

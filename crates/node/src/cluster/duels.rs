@@ -1,4 +1,5 @@
-//! The backoff of duelling Paxos proposers. `docs/design/linearizable.md` has the rules.
+//! Backoff for duelling Paxos proposers, which keep preempting each other's ballots. See
+//! `docs/design/linearizable.md` for the rules.
 
 use quorate_protocol::{Backoff, Ballot, VnodeId};
 use quorate_ring::NodeId;
@@ -6,18 +7,18 @@ use quorate_ring::NodeId;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The minimum time for which a proposer forwards its requests after a duel.
+/// The minimum time for which a proposer forwards its requests to other nodes after a Paxos duel.
 const DUEL_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
 #[derive(Debug, Default)]
 struct DuelBackoff {
     until: Time,
     duels: u32,
-    /// The peers that were unreachable at the last duel. One of them may have caused it.
+    /// The peers that were unreachable at the last Paxos duel. Their absence may have caused it.
     unreachable: Vec<NodeId>,
 }
 
-/// This node's rivals and backoffs, per linearizable vnode.
+/// Tracks competing Paxos proposers, and this node's backoff, per linearizable vnode.
 #[derive(Debug, Default)]
 pub(crate) struct DuelTracker {
     /// The highest ballot that a peer has sent, and that peer.
@@ -27,13 +28,13 @@ pub(crate) struct DuelTracker {
 
 impl DuelTracker {
     pub(crate) fn record_ballot(&mut self, vnode: VnodeId, ballot: Ballot, from: NodeId) {
-        if self.rival(vnode, ballot).is_none() {
+        if self.competing_proposer(vnode, ballot).is_none() {
             self.rivals.insert(vnode, (ballot, from));
         }
     }
 
     /// The proposer of this ballot or a higher one, if its messages have reached this node.
-    pub(crate) fn rival(&self, vnode: VnodeId, ballot: Ballot) -> Option<NodeId> {
+    pub(crate) fn competing_proposer(&self, vnode: VnodeId, ballot: Ballot) -> Option<NodeId> {
         let &(highest, node) = self.rivals.get(&vnode)?;
         (highest >= ballot).then_some(node)
     }
@@ -51,14 +52,14 @@ impl DuelTracker {
             .is_some_and(|backoff| backoff.until > now)
     }
 
-    /// Whether a duel has resumed after a backoff.
-    pub(crate) fn is_recurring(&self, vnode: VnodeId) -> bool {
+    /// Whether competing proposers have preempted each other again after a backoff for this vnode.
+    pub(crate) fn has_recurring_duel(&self, vnode: VnodeId) -> bool {
         self.backoffs
             .get(&vnode)
             .is_some_and(|backoff| backoff.duels > 1)
     }
 
-    /// Ends the backoffs that the loss of this peer may have caused.
+    /// Ends the backoffs for duels that may have been caused by this peer being unreachable.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) {
         self.backoffs
             .retain(|_, backoff| !backoff.unreachable.contains(&node));

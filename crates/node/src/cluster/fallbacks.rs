@@ -33,29 +33,29 @@ impl FallbackAssignments {
             .insert(fallback.node, (primary.node, same_region));
     }
 
-    /// Removes a fallback. Returns whether it was one.
+    /// Removes a fallback's assignment. Returns whether the node was assigned as a fallback.
     pub(crate) fn remove(&mut self, fallback: NodeId) -> bool {
         self.places.remove(&fallback).is_some()
     }
 
     /// Whether `node` acts as a fallback in this request.
-    pub(crate) fn has(&self, node: NodeId) -> bool {
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
         self.places.contains_key(&node)
     }
 
     /// The primary that this fallback replaces.
-    pub(crate) fn primary_of(&self, fallback: NodeId) -> Option<NodeId> {
+    pub(crate) fn replaced_primary(&self, fallback: NodeId) -> Option<NodeId> {
         self.places.get(&fallback).map(|(primary, _)| *primary)
     }
 
-    /// All fallbacks.
+    /// Returns all nodes that act as fallbacks in this request.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.places.keys().copied()
     }
 
     /// Returns the fallbacks that replace `primary`. If `regional` is set, returns only those in
     /// the primary's region, because a per-region quorum counts no others.
-    pub(crate) fn replacing(
+    pub(crate) fn fallbacks_replacing(
         &self,
         primary: NodeId,
         regional: bool,
@@ -76,8 +76,10 @@ impl FallbackAssignments {
         failed: impl Fn(NodeId) -> bool,
     ) -> QuorumState {
         needed.quorum_state_by_region(
-            |node, regional| succeeded(node) || self.replacing(node, regional).any(&succeeded),
-            |node, regional| failed(node) && self.replacing(node, regional).all(&failed),
+            |node, regional| {
+                succeeded(node) || self.fallbacks_replacing(node, regional).any(&succeeded)
+            },
+            |node, regional| failed(node) && self.fallbacks_replacing(node, regional).all(&failed),
         )
     }
 }

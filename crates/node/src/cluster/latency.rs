@@ -107,8 +107,9 @@ struct LatencyEstimate {
     owes_since: Option<Time>,
     /// When the last request was sent to the node.
     requested_at: Option<Time>,
-    /// The latest request sent, and the latest completed. Ids are increasing.
+    /// The id of the latest request sent to the node. Request ids increase over time.
     last_requested: Option<RequestId>,
+    /// The id of the latest request that has completed.
     responded: Option<RequestId>,
     /// The request that is being timed, and when it was sent.
     timed: Option<(RequestId, Time)>,
@@ -188,7 +189,7 @@ impl LatencyEstimate {
             && !self.is_expired(now)
     }
 
-    /// Whether the last request is too old to reflect the node's current state.
+    /// Whether the last request was sent so long ago that this estimate may no longer be accurate.
     fn is_expired(&self, now: Time) -> bool {
         self.requested_at
             .is_none_or(|at| now.since(at) >= FORGET_AFTER)
@@ -221,7 +222,8 @@ impl PeerStats {
     /// Records a response. A rejection shows that the node is alive, but is not sampled, because
     /// rejections are faster than other responses.
     pub(crate) fn on_response(&mut self, now: Time, id: RequestId, rejection: Option<&Rejection>) {
-        // A rejection because of the request itself says nothing about the node.
+        // Only rejections caused by the node's own state count as failures, not those caused by the
+        // request.
         let failed = matches!(
             rejection,
             Some(Rejection::DiskFailed(_) | Rejection::Overloaded | Rejection::Draining)
@@ -345,7 +347,7 @@ mod tests {
 
     /// Returns the statistics of a node that has served `requests` sequential requests with a
     /// latency of `latency_us` each, and the time of the last response.
-    fn with_history(requests: u64, latency_us: u64) -> (PeerStats, Time) {
+    fn stats_after_requests(requests: u64, latency_us: u64) -> (PeerStats, Time) {
         let mut stats = PeerStats::default();
         let mut now = Time(1_000_000);
         for id in 1..=requests {
@@ -362,12 +364,12 @@ mod tests {
             PeerStats::default().expected_latency(READ, &limits()),
             Duration::from_millis(100)
         );
-        let (quick, _) = with_history(100, 300);
+        let (quick, _) = stats_after_requests(100, 300);
         assert_eq!(
             quick.expected_latency(READ, &limits()),
             Duration::from_millis(5)
         );
-        let (slow, mut now) = with_history(100, 20_000);
+        let (slow, mut now) = stats_after_requests(100, 20_000);
         let steady = slow.expected_latency(READ, &limits()).as_millis();
         assert!((19..25).contains(&steady), "{steady}");
         // The same mean, with a longer tail.
@@ -379,7 +381,7 @@ mod tests {
         }
         let tail = uneven.expected_latency(READ, &limits()).as_millis();
         assert!((60..100).contains(&tail), "{tail}");
-        let (very_slow, _) = with_history(3, 900_000);
+        let (very_slow, _) = stats_after_requests(3, 900_000);
         assert_eq!(
             very_slow.expected_latency(READ, &limits()),
             Duration::from_millis(400)
@@ -388,7 +390,7 @@ mod tests {
 
     #[test]
     fn a_late_response_ends_the_unresponsive_state() {
-        let (mut stats, mut now) = with_history(10, 300);
+        let (mut stats, mut now) = stats_after_requests(10, 300);
         stats.on_request(now, RequestId(11), READ);
         stats.on_request(now, RequestId(12), READ);
         now.0 += 4_999;
@@ -397,7 +399,7 @@ mod tests {
         assert!(stats.is_unresponsive(now, &limits()));
         stats.on_response(now, RequestId(11), None);
         assert!(!stats.is_unresponsive(now, &limits()), "it is alive");
-        // This response has raised the expected time.
+        // The late response has raised the node's expected latency.
         now.0 += 10_000;
         assert!(stats.is_unresponsive(now, &limits()), "it still owes one");
         stats.on_response(now, RequestId(12), None);
@@ -407,12 +409,12 @@ mod tests {
 
     #[test]
     fn responses_out_of_order_leave_no_request_pending() {
-        let (mut stats, mut now) = with_history(10, 300);
+        let (mut stats, mut now) = stats_after_requests(10, 300);
         stats.on_request(now, RequestId(11), READ);
         stats.on_request(now, RequestId(12), READ);
         stats.on_response(now, RequestId(12), None);
         stats.on_response(now, RequestId(11), None);
-        // One request gets a digest and then the record.
+        // A single request receives two responses: a digest, and then the record.
         stats.on_request(now, RequestId(13), READ);
         stats.on_response(now, RequestId(13), None);
         stats.on_request(now, RequestId(13), READ);
@@ -423,7 +425,7 @@ mod tests {
 
     #[test]
     fn an_old_estimate_weighs_no_more_than_a_new_sample() {
-        let (mut stats, mut now) = with_history(20, 100_000);
+        let (mut stats, mut now) = stats_after_requests(20, 100_000);
         let mut probes = 0;
         while stats.mean_us(now, READ) > Some(2_000) {
             now.0 += 1_000_000;
@@ -438,7 +440,7 @@ mod tests {
 
     #[test]
     fn a_rejection_does_not_change_the_latency_estimate() {
-        let (mut stats, mut now) = with_history(10, 9_000);
+        let (mut stats, mut now) = stats_after_requests(10, 9_000);
         let disk_failure = ReplicaReply::Rejected(Rejection::DiskFailed("sync".to_owned()));
         let wrong = ReplicaReply::Rejected(Rejection::LayoutMismatch { version: 2 });
         let mean = stats.mean_us(now, READ);
@@ -457,7 +459,7 @@ mod tests {
 
     #[test]
     fn old_latencies_and_pending_requests_are_forgotten() {
-        let (mut stats, mut now) = with_history(10, 9_000);
+        let (mut stats, mut now) = stats_after_requests(10, 9_000);
         stats.on_request(now, RequestId(11), RpcKind::ForwardedWrite);
         now.0 += 500_000;
         stats.on_response(now, RequestId(11), None);
@@ -476,7 +478,7 @@ mod tests {
 
     #[test]
     fn a_reconnect_clears_pending_requests_and_keeps_the_estimate() {
-        let (mut stats, mut now) = with_history(10, 9_000);
+        let (mut stats, mut now) = stats_after_requests(10, 9_000);
         let mean = stats.mean_us(now, READ);
         stats.on_request(now, RequestId(11), READ);
         stats.on_request(now, RequestId(12), RpcKind::Write);

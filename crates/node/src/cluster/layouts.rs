@@ -37,8 +37,8 @@ pub(crate) struct LayoutView {
     known: LiveLayouts,
     /// The index of the layout that reads use: the latest one whose nodes are all bootstrapped.
     read: usize,
-    /// `known`, with layout ids in place of layouts. It is cached because ids are expensive to
-    /// compute, and the node broadcasts this summary after every update.
+    /// A summary of `known`, with layout ids in place of layouts. It is cached because ids are
+    /// expensive to compute, and the node broadcasts this summary after every update.
     named: LiveLayoutsSummary,
     /// A hash of the summary, sent in every commit report.
     digest: u64,
@@ -99,12 +99,12 @@ impl LayoutView {
         }
         let complete = known.changes.iter().rposition(LayoutChange::is_complete);
         let named = LiveLayoutsSummary {
-            current: LayoutId::of(&known.current),
+            current: LayoutId::from_layout(&known.current),
             changes: known
                 .changes
                 .iter()
                 .map(|change| LayoutChangeSummary {
-                    to: LayoutId::of(&change.chosen.layout),
+                    to: LayoutId::from_layout(&change.chosen.layout),
                     dead: change.chosen.dead.clone(),
                     bootstrapped: change.bootstrapped.clone(),
                     final_sync_done: change.final_sync_done.clone(),
@@ -172,14 +172,14 @@ impl LayoutView {
         Ok(LayoutView::from_known(merged))
     }
 
-    /// The current state, plus the newly chosen layout.
+    /// Returns the live layouts with the newly chosen layout appended.
     pub(crate) fn with_next(&self, chosen: ProposedLayout) -> LiveLayouts {
         let mut known = self.known.clone();
         known.changes.push(LayoutChange::new(chosen));
         known
     }
 
-    /// The current state, with another bootstrap throttle.
+    /// Returns the live layouts with a new rate limit for bootstrap transfers.
     pub(crate) fn with_throttle(&self, bytes_per_second: Option<u64>) -> LiveLayouts {
         let mut known = self.known.clone();
         known.throttle = BootstrapThrottle {
@@ -200,8 +200,8 @@ impl LayoutView {
         self.change().is_some_and(LayoutChange::is_complete)
     }
 
-    /// The current state, plus this node's progress as given by `is_bootstrapped` and
-    /// `is_final_sync_done`. `None` if nothing is new.
+    /// Returns the live layouts with this node's bootstrap and final sync progress added, or `None`
+    /// if they already contain that progress.
     pub(crate) fn with_own_progress(
         &self,
         me: NodeId,
@@ -214,8 +214,8 @@ impl LayoutView {
         if is_bootstrapped && is_new {
             change.bootstrapped.insert(me);
         }
-        // `self` does not contain what was just added to `bootstrapped`. If that completes the
-        // change, this node has yet to hand over its data.
+        // Check `self`, which excludes the bootstrap recorded above. If that bootstrap completes
+        // the layout change, this node has yet to hand over its data.
         if self.is_change_complete() && is_final_sync_done {
             change.final_sync_done.insert(me);
         }
@@ -379,7 +379,7 @@ pub(crate) fn load(
 }
 
 /// The layout that reads use, as JSON.
-pub(crate) fn describe(layouts: &LayoutView) -> Bytes {
+pub(crate) fn read_layout_json(layouts: &LayoutView) -> Bytes {
     let json = serde_json::to_vec(layouts.read_layout());
     json.expect("a layout serialises").into()
 }
@@ -486,7 +486,7 @@ mod tests {
             .expect("consistent");
         assert_eq!((retired.current().version(), retired.change()), (2, None));
         assert!(!retired.is_live(1));
-        // A lagging node catches up in one merge, and its own state changes nothing.
+        // A lagging node catches up in one merge, and merging its outdated view has no effect.
         assert_eq!(new.merged_with(retired.known()), Ok(retired.clone()));
         assert_eq!(retired.merged_with(new.known()), Ok(retired.clone()));
     }

@@ -20,15 +20,15 @@ pub(crate) const FAR: usize = 3;
 /// The number of nearby machines considered as witnesses, so that no zone holds a majority of them.
 const CANDIDATES: usize = 16;
 
-/// This node's part of the topology. It contains no dead nodes.
+/// This node's part of the monitoring topology. It contains no dead nodes.
 #[derive(Debug, Default)]
 pub(crate) struct HeartbeatTopology {
     /// This node's witnesses in the oldest live layout that contains it.
     witnesses: BTreeSet<NodeId>,
     monitored: BTreeSet<NodeId>,
-    /// Per node, the number of observers in its own region.
+    /// Per node, how many nodes in its own region monitor it.
     observers: BTreeMap<NodeId, usize>,
-    /// Per node, the number of observers in other regions.
+    /// Per node, how many nodes in other regions monitor it.
     remote_observers: BTreeMap<NodeId, usize>,
 }
 
@@ -95,12 +95,12 @@ impl HeartbeatTopology {
 
     /// Returns the number of nodes that monitor `node` from its own region, or `None` if there are
     /// none.
-    pub(crate) fn observers_of(&self, node: NodeId) -> Option<usize> {
+    pub(crate) fn local_observer_count(&self, node: NodeId) -> Option<usize> {
         self.observers.get(&node).copied()
     }
 
     /// Returns the number of nodes that monitor `node` from other regions.
-    pub(crate) fn remote_observers_of(&self, node: NodeId) -> usize {
+    pub(crate) fn remote_observer_count(&self, node: NodeId) -> usize {
         self.remote_observers.get(&node).copied().unwrap_or(0)
     }
 }
@@ -217,7 +217,10 @@ mod tests {
                 for peer in &topology.monitored {
                     let other = HeartbeatTopology::new(&layouts, *peer);
                     assert!(!other.is_idle(me));
-                    assert_eq!(other.observers_of(me), Some(topology.monitored.len()));
+                    assert_eq!(
+                        other.local_observer_count(me),
+                        Some(topology.monitored.len())
+                    );
                 }
             }
         }

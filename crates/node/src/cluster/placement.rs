@@ -25,7 +25,7 @@ pub(crate) struct Placement {
     nodes: TopologyView,
     /// The index of this node's region.
     region: u16,
-    /// See [`Placement::may_store`].
+    /// Whether this node may store data of the keyspace. See [`Placement::may_store`].
     may_store: bool,
     coverage: KeyspaceCoverage,
 }
@@ -244,7 +244,7 @@ impl Placement {
     ///
     /// A layout's dead replicas are not required once reads use a later layout. Otherwise the old
     /// layout could never retire, because its final sync waits for recovering replicas.
-    pub(crate) fn covers(
+    pub(crate) fn covers_acknowledged_writes(
         &self,
         partition: Partition,
         me: NodeId,
@@ -359,7 +359,7 @@ impl Placement {
     }
 
     /// Whether the keyspace is restricted to named regions in any live layout.
-    pub(crate) fn names_regions(&self) -> bool {
+    pub(crate) fn is_region_restricted(&self) -> bool {
         self.replications
             .iter()
             .any(|replication| replication.regions.is_some())
@@ -406,7 +406,11 @@ impl Placement {
     }
 
     /// Counts this keyspace's partition losses if the `dead` nodes of `layout` fail permanently.
-    pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> PartitionLossCounts {
+    pub(crate) fn count_partition_losses(
+        &self,
+        layout: &Layout,
+        dead: &BTreeSet<NodeId>,
+    ) -> PartitionLossCounts {
         layout.losses(&self.keyspace, dead)
     }
 
@@ -442,7 +446,7 @@ impl Placement {
     }
 
     /// Whether nodes of this region may store data of the keyspace in some live layout.
-    pub(crate) fn stores_in(&self, region: &str) -> bool {
+    pub(crate) fn may_store_in_region(&self, region: &str) -> bool {
         self.replications
             .iter()
             .any(|replication| replication.covers(region))
@@ -517,7 +521,7 @@ mod tests {
         assert_eq!(primary_ids.count(), 5);
     }
 
-    /// A write that relies on three copies must have them on three machines.
+    /// A write that requires three acknowledgements must be stored on three different machines.
     #[test]
     fn fallbacks_and_replicas_are_on_different_machines() {
         let mut nodes = node_specs(0..10);
@@ -541,7 +545,8 @@ mod tests {
         }
     }
 
-    /// A write may have been acknowledged by a majority of one region.
+    /// A write may have been acknowledged by a majority of only the local region, so the nodes that
+    /// cover all writes must intersect such a majority too.
     #[test]
     fn covering_all_writes_takes_a_majority_of_the_own_region() {
         let mut nodes = node_specs(0..6);
@@ -558,7 +563,7 @@ mod tests {
         let placement = Placement::new(&LayoutView::single(layout), &keyspace, NodeId(0));
         let covers = |responded: &[u64]| {
             let responded = responded.iter().map(|n| NodeId(*n)).collect();
-            placement.covers(Partition(0), NodeId(0), &responded)
+            placement.covers_acknowledged_writes(Partition(0), NodeId(0), &responded)
         };
         assert!(!covers(&[3, 4, 5]));
         assert!(!covers(&[1, 3, 4, 5]));

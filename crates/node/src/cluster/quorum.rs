@@ -53,11 +53,11 @@ pub(crate) enum QuorumFailure {
 /// The nodes that are missing for a quorum.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct QuorumShortfall {
-    /// How many replicas of the first incomplete group must respond.
+    /// The number of responses required by the first replica group that lacks its quorum.
     pub(crate) needed: u32,
-    /// How many replicas of that group have responded.
+    /// The number of responses received from the first replica group that lacks its quorum.
     pub(crate) responded: u32,
-    /// The members of all incomplete groups, and whether each has responded.
+    /// The members of all replica groups that lack their quorum, and whether each has responded.
     pub(crate) members: SmallMap<NodeId, bool>,
 }
 
@@ -81,7 +81,7 @@ struct QuorumGroup {
     regional: bool,
 }
 
-/// Returns the number of replicas not declared dead, if they are not a majority.
+/// Returns the number of replicas not declared dead, or `None` if they form a majority.
 pub(crate) fn surviving_minority<'a>(
     replicas: impl Iterator<Item = &'a ReplicaNode> + Clone,
 ) -> Option<usize> {
@@ -172,7 +172,7 @@ impl QuorumSpec {
         Ok(QuorumSpec { groups })
     }
 
-    /// Requires both quorums.
+    /// Combines two quorum requirements into one that requires both.
     #[must_use]
     pub(crate) fn and(mut self, other: QuorumSpec) -> QuorumSpec {
         self.groups.extend(other.groups);
@@ -242,7 +242,7 @@ impl QuorumSpec {
 
     /// Whether a response from `node` counts towards the quorum.
     #[must_use]
-    pub(crate) fn counts(&self, node: NodeId) -> bool {
+    pub(crate) fn counts_towards_quorum(&self, node: NodeId) -> bool {
         self.groups.iter().any(|g| g.members.contains(&node))
     }
 
@@ -360,7 +360,8 @@ mod tests {
         );
     }
 
-    /// Otherwise, requests in a region that has just joined, or has no replicas, would be rejected.
+    /// Without this rule, a region that has just joined, or has no replicas, would reject all
+    /// `local_quorum` requests.
     #[test]
     fn a_local_quorum_without_local_replicas_is_a_majority_of_all() {
         let regions = [2, 2, 2, 3, 3];

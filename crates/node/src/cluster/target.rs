@@ -16,10 +16,12 @@ pub(crate) struct KeyTarget {
     pub(crate) id: BucketId,
     pub(crate) vnode: VnodeId,
     pub(crate) policy: Arc<BucketPolicy>,
-    /// Set if the local quorums of the request do not refer to this node's region.
+    /// The node that received the request, if its local quorums refer to that node's region instead
+    /// of this node's.
     pub(crate) origin: Option<RemoteOrigin>,
-    /// Set if the request has one write owner for all regions, and no consensus: the result of
-    /// [`NodeContext::other_homes`](crate::context::NodeContext::other_homes).
+    /// The remote home regions (regions that host the key's write owner) in which the request needs
+    /// a majority. Set only for non-consensus requests with one write owner for all regions. See
+    /// [`NodeContext::other_home_regions`](crate::context::NodeContext::other_home_regions).
     pub(crate) homes: Option<Vec<u16>>,
 }
 
@@ -33,14 +35,15 @@ pub(crate) struct RemoteOrigin {
 }
 
 impl KeyTarget {
-    /// The other home regions whose majorities the request needs.
+    /// The remote home regions (which host the key's write owner) in which the request needs a
+    /// majority.
     pub(crate) fn homes(&self) -> &[u16] {
         self.homes.as_deref().unwrap_or_default()
     }
 
-    /// Whether this node is the write owner although the home region is up. The latest exclusive
-    /// write may then exist only in the home region.
-    pub(crate) fn is_away_from_home(&self) -> bool {
+    /// Whether this node is the write owner although the keyspace's home region, which normally
+    /// hosts the owner, is up. The latest exclusive write may then exist only in the home region.
+    pub(crate) fn is_owner_outside_home_region(&self) -> bool {
         let readers = self
             .policy
             .placement

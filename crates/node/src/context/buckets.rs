@@ -42,7 +42,7 @@ impl NodeContext {
             return Some((waiter, ReplicaReply::Bucket(Box::new(merged))));
         }
         // Wait for a sync even if the entry was already known, because it may not be on disk yet.
-        match self.replica.sync() {
+        match self.replica.start_sync() {
             Ok(due) => {
                 let (waiter, synced) = self.replica.wait_for(due, waiter)?;
                 Some((waiter, ReplicaReply::Merged { synced }))
@@ -169,7 +169,7 @@ impl NodeContext {
 
     /// Returns a bucket's name for logging, or its id if the bucket is dropped or unknown.
     pub(crate) fn bucket_name(&self, id: BucketId) -> String {
-        let name = self.buckets.name_of(id);
+        let name = self.buckets.bucket_name(id);
         name.map_or_else(|| format!("{id:?}"), str::to_owned)
     }
 

@@ -27,7 +27,7 @@ const RECOVERED_SKEW: Duration = Duration::from_secs(4);
 impl NodeContext {
     /// Returns whether this node's wall clock is synchronized with its peers.
     pub(crate) fn clock_state(&self) -> ClockState {
-        match self.clocks.state(self.nodes_with_clocks() > 1) {
+        match self.clocks.state(self.clock_reporter_count() > 1) {
             // A single node has no other clock to compare with, so its own is trusted. This remains
             // true while the first other nodes join, until their clocks contradict it.
             ClockState::Unchecked if self.is_only_member() => ClockState::Synchronized,
@@ -40,17 +40,18 @@ impl NodeContext {
         matches!(self.layouts.current().nodes(), [only] if only.id == self.config.me)
     }
 
-    /// Loads the persisted majority, if any, that outvoted this node's clock before the restart.
+    /// Loads the persisted set of nodes, if any, whose wall clocks formed a majority against this
+    /// node's clock before the restart.
     pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
         self.stored_outvoted_by = self.replica.outvoted_by()?;
         let mut majority = self.stored_outvoted_by.clone();
         majority.retain(|node| self.peers.contains_key(node));
-        self.clocks = ClockSkewMonitor::after_start(majority);
+        self.clocks = ClockSkewMonitor::at_startup(majority);
         Ok(())
     }
 
-    /// Compares the local clock with the peer clocks again, and persists any majority that outvotes
-    /// it.
+    /// Compares the local wall clock with those of the peers. If a majority disagrees with it,
+    /// persists the ids of those nodes.
     pub(crate) fn compare_clocks(&mut self) {
         let up = self.up_peers();
         let off_max = self.config.limits.clock_off_max;
@@ -134,7 +135,7 @@ impl NodeContext {
     }
 
     /// The number of nodes that report their clocks to each other, including this one.
-    fn nodes_with_clocks(&self) -> usize {
+    fn clock_reporter_count(&self) -> usize {
         if self.config.maintenance {
             1 + self.peers.len()
         } else {
@@ -145,7 +146,7 @@ impl NodeContext {
     /// Advances the replica's wall clock to the time of the current input.
     pub(crate) fn update_wall_clock(&mut self) {
         let now = self.now;
-        let nodes = self.nodes_with_clocks();
+        let nodes = self.clock_reporter_count();
         let skew_max = self.config.limits.ttl_skew_max;
         let wall_clock = self.clocks.wall_clock(now, nodes, skew_max);
         self.replica.set_wall_clock(wall_clock);

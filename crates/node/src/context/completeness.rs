@@ -101,7 +101,7 @@ impl NodeContext {
             return self.is_in_latest_layout(vnode) && self.missing_sources(vnode).is_empty();
         }
         let placement = self.buckets.placement(vnode.keyspace);
-        placement.is_some_and(|p| p.covers(vnode.partition, me, exchanged))
+        placement.is_some_and(|p| p.covers_acknowledged_writes(vnode.partition, me, exchanged))
     }
 
     /// The replicas of older layouts with which a vnode still has to complete an exchange for the

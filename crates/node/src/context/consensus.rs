@@ -17,7 +17,7 @@ use crate::context::{NodeContext, Waiter};
 use crate::permissions::Permission;
 use crate::time::Time;
 
-fn majority_of(replicas: &[ReplicaNode]) -> QuorumSpec {
+fn majority_quorum(replicas: &[ReplicaNode]) -> QuorumSpec {
     QuorumSpec::new("w", Quorum::Majority, replicas, 0, false).expect("a majority is possible")
 }
 
@@ -38,7 +38,7 @@ impl NodeContext {
             .into_iter()
             .flat_map(|placement| placement.writers(vnode.partition))
             .filter(|replicas| !replicas.is_empty())
-            .map(majority_of)
+            .map(majority_quorum)
             .fold(QuorumSpec::default(), QuorumSpec::and);
         self.check_reachable(&quorum)?;
         Ok(quorum)
@@ -92,7 +92,7 @@ impl NodeContext {
     /// over again.
     pub(crate) fn check_duel_backoff(&self, vnode: VnodeId) -> Result<(), Rejection> {
         if self.duels.is_backing_off(vnode, self.now)
-            || (self.duels.is_recurring(vnode) && self.successors(vnode).next().is_some())
+            || (self.duels.has_recurring_duel(vnode) && self.successors(vnode).next().is_some())
         {
             return Err(Rejection::Recovering("key owner is unreachable".to_owned()));
         }
@@ -149,8 +149,9 @@ impl NodeContext {
         if unreachable.is_empty() || self.check_duel_backoff(vnode).is_err() {
             return;
         }
-        let is_bypassed = match self.duels.rival(vnode, ballot) {
-            // A successor gets the requests of the nodes that cannot reach this one.
+        let is_bypassed = match self.duels.competing_proposer(vnode, ballot) {
+            // A primary later in the preference list gets the requests of the nodes that cannot
+            // reach this node.
             Some(rival) => self.successors(vnode).any(|node| node == rival),
             None => self
                 .primaries(vnode)
@@ -172,7 +173,7 @@ impl NodeContext {
         self.buckets
             .placement(vnode.keyspace)
             .is_some_and(|placement| {
-                let majority = majority_of(placement.readers_with_dead(vnode.partition));
+                let majority = majority_quorum(placement.readers_with_dead(vnode.partition));
                 majority.quorum_state(has_exchanged, |_| false) == QuorumState::Reached
             })
     }
@@ -195,9 +196,10 @@ impl NodeContext {
             .member_state()
             .check_for(Permission::VoteInVnode, state)?;
         if let Phase::Accept { buckets, .. } = &request.phase
-            && let Some(rejection) = buckets
-                .iter()
-                .find_map(|id| self.buckets.reject_stale(*id, request.vnode.keyspace))
+            && let Some(rejection) = buckets.iter().find_map(|id| {
+                self.buckets
+                    .stale_bucket_rejection(*id, request.vnode.keyspace)
+            })
         {
             return Err(rejection);
         }
@@ -239,7 +241,8 @@ impl NodeContext {
             .map(|change| (change.bucket, &change.key[..]));
         let rows = || self.replica.rows_for_keys(vnode, keys);
         if !adopted.log.is_empty()
-            && let Some(wait) = self.wait_for_rows(adopted.changes().count(), || None, rows)
+            && let Some(wait) =
+                self.wait_condition_for_rows(adopted.changes().count(), || None, rows)
         {
             self.park(
                 ParkedWork::AdoptedLog(vnode),
@@ -291,12 +294,12 @@ impl NodeContext {
             };
             let live = row.accepted.changes().find(|change| {
                 self.buckets
-                    .reject_stale(change.bucket, vnode.keyspace)
+                    .stale_bucket_rejection(change.bucket, vnode.keyspace)
                     .is_none()
             });
             if let Some(change) = live {
                 let key = String::from_utf8_lossy(&change.key);
-                let bucket = self.buckets.name_of(change.bucket);
+                let bucket = self.buckets.bucket_name(change.bucket);
                 gets.extend(bucket.map(|bucket| Get::new(bucket, key, Options::default())));
             } else {
                 let truncated = AcceptorRow {

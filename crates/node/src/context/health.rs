@@ -42,25 +42,28 @@ const OUTLIER_FACTOR: u32 = 4;
 /// seconds apart. Each idle peer adds two rounds, because idle peers get their reports round-robin.
 const REPORT_LIFETIME: Duration = Duration::from_secs(30);
 
-/// After this many good rounds, earlier suspicions no longer prolong a probation.
+/// After this many good rounds of health checks, a node's earlier suspicions no longer prolong its
+/// next probation (the good rounds needed to end a suspicion).
 const RELAPSE_ROUNDS: u32 = 120;
 
 /// The thresholds of one symptom, in rounds.
 struct SymptomThresholds {
     symptom: Symptom,
-    /// The number of bad rounds that raises a suspicion, and the number that confirms it.
+    /// The number of bad rounds that raises a suspicion.
     suspect_at: u32,
+    /// The number of bad rounds that confirms a suspicion.
     confirm_at: u32,
-    /// The number of consecutive good rounds that resets the count before a suspicion, and the
-    /// number that ends a suspicion.
+    /// The number of consecutive good rounds that resets the count of bad rounds, as long as no
+    /// suspicion is raised.
     reset_after: u32,
+    /// The number of consecutive good rounds that ends a suspicion.
     probation: u32,
-    /// How many times relapses may double the probation.
+    /// How many times `probation` may be doubled for a node that is suspected repeatedly.
     doublings_max: u32,
 }
 
-/// The probation grows exponentially, because a congested link may recover only as long as its node
-/// is avoided.
+/// The thresholds for a slow node. Its probation grows exponentially, because a congested link may
+/// look healthy only as long as the node is avoided.
 const SLOW: SymptomThresholds = SymptomThresholds {
     symptom: Symptom::Slow,
     suspect_at: 3,
@@ -90,7 +93,8 @@ const FLAPPING: SymptomThresholds = SymptomThresholds {
     doublings_max: 0,
 };
 
-/// The storage engine reports this symptom until its own probes of the disk have succeeded.
+/// The suspicion for hanging disk reads. The storage engine reports this symptom until its own
+/// probes of the disk have succeeded.
 const READS_HANG: Suspicion = Suspicion {
     is_confirmed: true,
     symptom: Symptom::ReadsHang,
@@ -107,7 +111,7 @@ struct FlapDamper {
 
 impl FlapDamper {
     /// Records the outcome of a round, and returns the resulting suspicion.
-    fn count(&mut self, rule: &SymptomThresholds, is_bad: bool) -> Option<Suspicion> {
+    fn record_round(&mut self, rule: &SymptomThresholds, is_bad: bool) -> Option<Suspicion> {
         let was_suspected = self.bad_rounds >= rule.suspect_at;
         if is_bad {
             self.bad_rounds = rule.confirm_at.min(self.bad_rounds + 1);
@@ -205,7 +209,7 @@ pub(crate) struct HealthMonitor {
 }
 
 impl HealthMonitor {
-    /// Whether a node is the last choice for all requests.
+    /// Whether `node` is avoided, which makes it the last choice for all requests.
     pub(crate) fn avoids(&self, node: NodeId) -> bool {
         self.avoided.contains(&node)
     }
@@ -249,7 +253,7 @@ impl NodeContext {
         let health = &mut self.health;
         let oldest = self.replica.oldest_commit_at();
         let is_stuck = oldest.is_some() && oldest == health.oldest_commit_at;
-        health.suspicion = health.syncs.count(&SYNCS_HANG, is_stuck);
+        health.suspicion = health.syncs.record_round(&SYNCS_HANG, is_stuck);
         health.oldest_commit_at = oldest;
         // An idle disk gives no evidence of recovery, so force a sync.
         let symptom = health.suspected.get(&self.config.me).map(|s| s.symptom);
@@ -321,9 +325,9 @@ impl NodeContext {
                 && !health.report.is_saturated;
             let slow = health
                 .slow
-                .count(&SLOW, is_slow)
-                .max(health.slow_link.count(&SLOW_LINK, has_slow_link));
-            health.suspicion = slow.max(health.flapping.count(&FLAPPING, has_flapped));
+                .record_round(&SLOW, is_slow)
+                .max(health.slow_link.record_round(&SLOW_LINK, has_slow_link));
+            health.suspicion = slow.max(health.flapping.record_round(&FLAPPING, has_flapped));
         }
     }
 
@@ -401,9 +405,9 @@ impl NodeContext {
             .partition(|vote| vote.symptom == Symptom::SlowLink);
         let voters = self
             .monitoring
-            .observers_of(node)
+            .local_observer_count(node)
             .unwrap_or_else(|| self.region_members(node).len() - 1);
-        let remote = majority_suspicion(remote, self.monitoring.remote_observers_of(node));
+        let remote = majority_suspicion(remote, self.monitoring.remote_observer_count(node));
         let worst = self_reported
             .max(majority_suspicion(local, voters))
             .or(remote)?;
@@ -502,8 +506,8 @@ mod tests {
 
     /// Raises a suspicion. Returns the number of good rounds that end it.
     fn rounds_until_recovery(damper: &mut FlapDamper) -> usize {
-        while damper.count(&SLOW, true).is_none() {}
-        1 + std::iter::from_fn(|| damper.count(&SLOW, false)).count()
+        while damper.record_round(&SLOW, true).is_none() {}
+        1 + std::iter::from_fn(|| damper.record_round(&SLOW, false)).count()
     }
 
     #[test]
@@ -514,7 +518,7 @@ mod tests {
             [5, 10, 20, 40, 40]
         );
         for _ in 0..RELAPSE_ROUNDS {
-            damper.count(&SLOW, false);
+            damper.record_round(&SLOW, false);
         }
         assert_eq!(rounds_until_recovery(&mut damper), 5);
     }
@@ -522,6 +526,6 @@ mod tests {
     #[test]
     fn short_stalls_do_not_add_up() {
         let mut damper = FlapDamper::default();
-        assert!((0..100).all(|round| damper.count(&SLOW, round % 4 < 2).is_none()));
+        assert!((0..100).all(|round| damper.record_round(&SLOW, round % 4 < 2).is_none()));
     }
 }

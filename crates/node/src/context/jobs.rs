@@ -1,5 +1,5 @@
-//! Cooperative scheduling of *jobs*: work that is too long for one input. It is done in slices, and
-//! requests are served in between.
+//! Cooperative scheduling of *jobs*: work that is too long for one input. It is done in time
+//! slices, and requests are served in between.
 //!
 //! The node runs on a single thread, so scanning many thousands of records at once would delay
 //! every request that arrives meanwhile. Each slice therefore does a bounded amount of work.
@@ -40,8 +40,8 @@ const JOBS_MAX: usize = 32;
 /// requests from each of its exchange partners at once.
 const MAINTENANCE_JOBS_MAX: usize = 1024;
 
-/// The maximum number of deferrable jobs while such work is being deferred. More would miss their
-/// deadlines.
+/// The maximum number of queued deferrable jobs while an overloaded node defers such work. Further
+/// jobs would miss their deadlines.
 const DEFERRED_JOBS_MAX: usize = 8;
 
 /// A kind of work, and its progress.
@@ -65,7 +65,7 @@ pub(crate) enum Job {
     Merge(WorkClass, VnodeId),
     /// Lists, confirms or purges tombstones. The request is checked again when it runs.
     Tombstones(WorkClass, Box<(Header, ReplicaRequest)>),
-    /// Does one slice of the scrub.
+    /// Does one time slice of the scrub.
     Scrub,
     /// Computes the Merkle tree hashes of these vnodes.
     LoadHashes(Vec<VnodeId>),
@@ -112,7 +112,7 @@ pub(crate) struct QueuedJob {
     pub(crate) waiter: Option<Waiter>,
     pub(crate) deadline: Time,
     pub(crate) job: Job,
-    /// The disk read, if any, that the next slice is waiting for.
+    /// The disk read, if any, that the next time slice is waiting for.
     pub(crate) prefetch: Prefetch,
 }
 
@@ -135,7 +135,7 @@ impl QueuedJob {
 /// The jobs of a node.
 #[derive(Debug, Default)]
 pub(crate) struct JobQueue {
-    /// The first job gets the next slice.
+    /// The jobs in round-robin order. The first one gets the next time slice.
     pub(crate) queue: VecDeque<QueuedJob>,
     /// Bucket purges that are waiting for the current one to finish. Only one purge is in `queue`
     /// at a time, so that many purges do not slow down the other jobs.
@@ -145,7 +145,8 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    /// Returns when a job can run its next slice, or `None` while it is waiting for a prefetch.
+    /// Returns when a job can run its next time slice, or `None` while it is waiting for a
+    /// prefetch.
     fn due_at(&self, queued: &QueuedJob) -> Option<Time> {
         if queued.prefetch.is_waiting() {
             None
@@ -188,14 +189,14 @@ impl JobQueue {
 
     /// Drops the jobs that would modify or report on vnodes that this node no longer holds. Their
     /// requesters get no reply, and retry elsewhere.
-    pub(crate) fn retain_jobs_of(&mut self, is_held: impl Fn(VnodeId) -> bool) {
+    pub(crate) fn retain_jobs_for_vnodes(&mut self, is_held: impl Fn(VnodeId) -> bool) {
         self.queue.retain(|queued| match &queued.job {
             Job::Root(request) => is_held(request.vnode),
             Job::Roots(roots) => roots.vnodes().all(&is_held),
             Job::Stream(request) => is_held(request.vnode),
             Job::Parts(_, parts) => is_held(parts.vnode()),
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
-            // A new job takes over, with the vnodes that this node holds now.
+            // Drop the job. A new one will load the hashes of the vnodes that this node holds now.
             Job::LoadHashes(_) => false,
             // A `Merge` ends when its exchange is interrupted.
             Job::Scan(_)
@@ -220,7 +221,7 @@ impl JobQueue {
     pub(crate) fn purge_bucket(&mut self, job: BucketPurgeJob) {
         self.bucket_purges.push_back(job);
         if !self.is_purging() {
-            self.next_bucket_purge();
+            self.start_next_bucket_purge();
         }
     }
 
@@ -245,7 +246,7 @@ impl JobQueue {
     }
 
     /// Moves the next pending bucket purge into the queue.
-    pub(crate) fn next_bucket_purge(&mut self) {
+    pub(crate) fn start_next_bucket_purge(&mut self) {
         let next = self.bucket_purges.pop_front().map(Job::PurgeBucket);
         self.queue.extend(next.map(QueuedJob::without_deadline));
     }
@@ -298,7 +299,7 @@ impl NodeContext {
     }
 
     /// Drops the jobs requested by a node that has become unreachable.
-    pub(crate) fn forget_jobs_of(&mut self, node: NodeId) {
+    pub(crate) fn drop_jobs_from_peer(&mut self, node: NodeId) {
         self.jobs.drop_by_requester(
             |waiter| matches!(waiter, Waiter::Peer(requester, _) if *requester == node),
         );

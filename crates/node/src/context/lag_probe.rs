@@ -36,7 +36,8 @@ impl LagProbe {
         self.id == id && self.awaited.contains(&node)
     }
 
-    /// Records an acknowledgement. Its `return_trip` is not part of the lag.
+    /// Records an acknowledgement from `region`. The time that it took to travel back,
+    /// `return_trip`, is not part of the lag.
     pub(super) fn record_ack(&mut self, now: Time, region: String, return_trip: Duration) {
         let sample = now.since(self.began).saturating_sub(return_trip);
         let lag = self.lags.entry(region).or_insert(sample);
@@ -53,7 +54,7 @@ impl LagProbe {
     }
 
     /// The measured lag of a region. `None` until a replica there has acknowledged the write.
-    pub(super) fn lag_of(&self, region: &str) -> Option<Duration> {
+    pub(super) fn region_lag(&self, region: &str) -> Option<Duration> {
         self.lags.get(region).copied()
     }
 }

@@ -143,7 +143,8 @@ pub(crate) struct Peer {
     pub(crate) is_known: bool,
     /// Until this time, the peer is considered to be shutting down and gets no forwarded requests.
     pub(crate) stopping_until: Time,
-    /// The earliest time for the next bucket table request, and the number of unanswered requests.
+    /// Backoff state for requesting the peer's bucket table: the earliest time of the next request,
+    /// and the number of unanswered requests.
     pub(crate) table_retry: (Time, u32),
     pub(crate) health: PeerHealth,
     /// The clock sample from the peer's last reply to a commit report. It remains valid while the

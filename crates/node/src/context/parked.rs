@@ -141,7 +141,7 @@ impl NodeContext {
     /// Returns what a read or write of `keys` keys must wait for, or `None` if it can proceed now.
     /// `rows` returns the rows that it looks up, and `shortcut` may return a row that makes those
     /// lookups unnecessary. Both are called only if the request may have to wait.
-    pub(crate) fn wait_for_rows(
+    pub(crate) fn wait_condition_for_rows(
         &self,
         keys: usize,
         shortcut: impl FnOnce() -> Option<PrefetchSkipRule>,
@@ -163,9 +163,9 @@ impl NodeContext {
         must_wait.then_some(WaitCondition { ticket, rows })
     }
 
-    /// Like [`NodeContext::wait_for_rows`], for a maintenance request. Such a request is not
-    /// ordered with others, because client requests would then have to wait behind it.
-    pub(crate) fn wait_for_background_rows(
+    /// Like [`NodeContext::wait_condition_for_rows`], for a maintenance request. Such a request is
+    /// not ordered with others, because client requests would then have to wait behind it.
+    pub(crate) fn background_wait_condition(
         &self,
         targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> Option<WaitCondition> {

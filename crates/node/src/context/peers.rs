@@ -278,11 +278,13 @@ fn sloppy_shortfall(
     for replica in placement.primaries(target.vnode.partition) {
         if !is_usable(replica.node)
             && let Some(fallback) =
-                choose_fallback(fallbacks, *replica, |n| is_usable(n) && !chosen.has(n))
+                choose_fallback(fallbacks, *replica, |n| is_usable(n) && !chosen.contains(n))
         {
             chosen.add(fallback, *replica);
         }
     }
     // `chosen` contains only usable nodes, so each of them counts for the primary that it replaces.
-    needed.shortfall(|n, regional| is_usable(n) || chosen.replacing(n, regional).next().is_some())
+    needed.shortfall(|n, regional| {
+        is_usable(n) || chosen.fallbacks_replacing(n, regional).next().is_some()
+    })
 }

@@ -46,7 +46,7 @@ impl ReconcileJob {
         self.has_learned
     }
 
-    /// The rows that the next slice reads.
+    /// The rows that the next time slice reads.
     pub(crate) fn prefetch_targets(&self, cx: &NodeContext, units: usize) -> Vec<PrefetchTarget> {
         let next = self.request.records.iter().skip(self.done.len());
         let keys = next

@@ -192,8 +192,8 @@ impl NodeContext {
         }
     }
 
-    /// Runs one slice of loading the Merkle tree hashes of `vnodes`. Returns whether work remains.
-    /// A tree that cannot be read is left to the next job.
+    /// Runs one time slice of loading the Merkle tree hashes of `vnodes`. Returns whether work
+    /// remains. A tree that cannot be read is left to the next job.
     pub(crate) fn load_hashes_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
         let replica = &mut self.replica;
         while vnodes
@@ -204,8 +204,8 @@ impl NodeContext {
         !vnodes.is_empty()
     }
 
-    /// Starts a job that trims residual tombstones, if there are any. The job ends after the first
-    /// slice that deletes none.
+    /// Starts a job that trims residual tombstones, if there are any. The job ends as soon as one
+    /// of its batches deletes nothing.
     pub(crate) fn begin_residual_tombstone_trim(&mut self) {
         let is_trimming = self.jobs.contains(|job| matches!(job, Job::TrimResidual));
         if !is_trimming && self.replica.has_residual_tombstones() {

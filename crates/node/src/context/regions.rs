@@ -123,7 +123,7 @@ impl NodeContext {
     }
 
     /// The replicas of a vnode in a region.
-    fn replicas_in(&self, name: &str, vnode: VnodeId) -> Vec<NodeId> {
+    fn replicas_in_region(&self, name: &str, vnode: VnodeId) -> Vec<NodeId> {
         let mut replicas = self.primaries(vnode);
         replicas.retain(|node| self.region_of(*node) == name);
         replicas
@@ -139,7 +139,7 @@ impl NodeContext {
     /// replicas there. Reads in that region may miss writes from now on.
     fn mark_lagging_vnodes(&mut self) {
         let now = self.now;
-        // Only an exchange ends this state, and without maintenance there are none.
+        // Only an exchange clears the mark, and no exchanges run while maintenance is disabled.
         if !self.config.maintenance {
             return;
         }
@@ -147,7 +147,7 @@ impl NodeContext {
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
             for vnode in &own {
-                let replicas = self.replicas_in(name, *vnode);
+                let replicas = self.replicas_in_region(name, *vnode);
                 if replicas.is_empty() || self.reaches_majority(&replicas) {
                     continue;
                 }
@@ -163,7 +163,7 @@ impl NodeContext {
     /// Records that the local replica of `vnode` and the one on `node` have the same data.
     pub(crate) fn mark_region_synced(&mut self, vnode: VnodeId, node: NodeId) {
         let name = self.region_of(node).to_owned();
-        if !self.reaches_majority(&self.replicas_in(&name, vnode)) {
+        if !self.reaches_majority(&self.replicas_in_region(&name, vnode)) {
             return;
         }
         if let Some(region) = self.regions.others.get_mut(&name) {
@@ -207,8 +207,8 @@ impl NodeContext {
         let Some(since) = region.away.remove(&node) else {
             return;
         };
-        // The returning node lacks the writes since then, even if other replicas in its region have
-        // already caught up.
+        // The returning node lacks all writes since it was lost, even if other replicas in its
+        // region have already caught up.
         let mut shared = self.own_vnodes();
         shared.retain(|vnode| self.primaries(*vnode).contains(&node));
         if let Some(region) = self.regions.others.get_mut(&name) {
@@ -222,7 +222,7 @@ impl NodeContext {
     pub(crate) fn sample_region_queues(&mut self) {
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
-            let links = self.links_to(name);
+            let links = self.peer_links_to_region(name);
             if links.iter().any(|link| link.has_dropped) {
                 region.dropped_at = Some(self.now);
             }
@@ -235,7 +235,7 @@ impl NodeContext {
     }
 
     /// The links to the reachable nodes of a region.
-    fn links_to(&self, name: &str) -> Vec<&PeerLink> {
+    fn peer_links_to_region(&self, name: &str) -> Vec<&PeerLink> {
         let links = self
             .host_stats
             .links
@@ -300,11 +300,11 @@ impl NodeContext {
         };
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
-            match probe.lag_of(name) {
+            match probe.region_lag(name) {
                 Some(lag) => region.add_lag(now, lag),
                 // No replica in this region accepted the write.
                 None if self.config.maintenance
-                    && !self.replicas_in(name, probe.vnode).is_empty() =>
+                    && !self.replicas_in_region(name, probe.vnode).is_empty() =>
                 {
                     region.behind.entry(probe.vnode).or_insert(probe.began);
                 }
@@ -327,7 +327,7 @@ impl NodeContext {
 
     fn region_link(&self, name: &str, region: &RegionState) -> RegionLink {
         let now = self.now;
-        let links = self.links_to(name);
+        let links = self.peer_links_to_region(name);
         let round_trips = links.iter().map(|link| link.round_trip);
         let round_trip = round_trips.filter(|time| !time.is_zero()).min();
         let behind = region
@@ -341,7 +341,8 @@ impl NodeContext {
         // If no replica in the region has acknowledged the probe yet, the lag is at least the
         // probe's age, minus the return trip of an acknowledgement that may be in flight.
         let probe = self.regions.probe.as_ref().filter(|probe| {
-            probe.lag_of(name).is_none() && !self.replicas_in(name, probe.vnode).is_empty()
+            probe.region_lag(name).is_none()
+                && !self.replicas_in_region(name, probe.vnode).is_empty()
         });
         let probe_age = probe.map(|probe| now.since(probe.began).saturating_sub(one_way));
         // Without recent writes, the lag is the time that the next write would take: half a round
@@ -402,7 +403,7 @@ impl NodeContext {
     /// ([`NodeContext::vnodes_in_use`]) count, because no exchange would ever reset the lag of a
     /// dropped keyspace.
     fn is_shared_with_region(&self, region: &str, vnode: VnodeId, in_use: &[VnodeId]) -> bool {
-        in_use.binary_search(&vnode).is_ok() && !self.replicas_in(region, vnode).is_empty()
+        in_use.binary_search(&vnode).is_ok() && !self.replicas_in_region(region, vnode).is_empty()
     }
 }
 

@@ -34,7 +34,7 @@ impl NodeContext {
     /// up. Replicas in other regions are ignored, because they are compared less often and most
     /// reads do not query them either.
     pub(crate) fn may_be_behind(&self, vnode: VnodeId) -> bool {
-        // Only an exchange ends this state, and without maintenance there are none.
+        // A replica catches up only through exchanges, and none run while maintenance is disabled.
         if !self.config.maintenance || !self.is_replica(vnode) {
             return false;
         }
@@ -102,7 +102,10 @@ impl NodeContext {
             && !self
                 .reachable_region_replicas(target.vnode)
                 .any(|node| self.is_in_contact(node));
-        !is_first || is_cut_off || target.is_away_from_home() || self.may_be_behind(target.vnode)
+        !is_first
+            || is_cut_off
+            || target.is_owner_outside_home_region()
+            || self.may_be_behind(target.vnode)
     }
 
     /// Returns the indexes of a key's home regions in the live layouts, excluding this node's
@@ -110,7 +113,7 @@ impl NodeContext {
     ///
     /// An owner's quorums include a majority in each of these regions, so that while a home region
     /// moves, the owners in both regions read each other's writes.
-    pub(crate) fn other_homes(&self, target: &KeyTarget) -> Vec<u16> {
+    pub(crate) fn other_home_regions(&self, target: &KeyTarget) -> Vec<u16> {
         let placement = &target.policy.placement;
         let homes = placement
             .writers(target.vnode.partition)
@@ -359,7 +362,10 @@ impl NodeContext {
             policy,
             ..target.clone()
         })?;
-        updated.homes = target.homes.as_ref().map(|_| self.other_homes(&updated));
+        updated.homes = target
+            .homes
+            .as_ref()
+            .map(|_| self.other_home_regions(&updated));
         Some(updated)
     }
 

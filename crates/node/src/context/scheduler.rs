@@ -18,35 +18,37 @@ use crate::api::WorkClass;
 use crate::context::NodeContext;
 use crate::time::Time;
 
-/// The share is halved if more than one sample in [`LATE_RATIO`] exceeds this queueing delay. A
-/// single step is shorter than this.
+/// The share of the thread for background work is halved if more than one sample in [`LATE_RATIO`]
+/// exceeds this queueing delay. A single step of background work is shorter than this.
 const DELAY_TARGET: Duration = Duration::from_millis(2);
 const LATE_RATIO: u32 = 50;
-/// The interval at which the share is adjusted.
+/// The interval at which the background work's share of the thread is adjusted.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The upper limit of the share. With less, a node with a terabyte could not be replaced within
-/// eight hours.
+/// The maximum share of the thread for background work. With less, a node with a terabyte could not
+/// be replaced within eight hours.
 const SHARE_PERCENT_MAX: u32 = 50;
-/// An unused share is reset to this value, like TCP's congestion window (RFC 2861). Otherwise new
-/// work would start at the maximum share.
+/// While background work does not use its share of the thread, the share is reset to this value,
+/// like TCP's congestion window (RFC 2861). Otherwise new work would start at the maximum share.
 const SHARE_PERCENT_INITIAL: u32 = 10;
-/// A floor reaches its maximum once the scheduler has throttled its class for this long.
+/// A work class's guaranteed share of the thread (its *floor*) reaches its maximum once the
+/// scheduler has throttled the class for this long.
 const FLOOR_RAMP: Duration = Duration::from_secs(30);
 /// A node is considered idle this long after its last request. Requests arrive in bursts, so a
 /// single step without a request is not enough.
 const IDLE_AFTER: Duration = Duration::from_millis(20);
-/// How much unused time the share may carry over, to compensate for late timers.
+/// How much unused thread time background work may carry over, to compensate for late timers.
 const SHARE_CREDIT: Duration = Duration::from_millis(2);
-/// Like [`SHARE_CREDIT`], for a floor. It covers the longest iteration of an overloaded event loop.
+/// Like [`SHARE_CREDIT`], for the guaranteed share of one work class. It covers the longest
+/// iteration of an overloaded event loop.
 const FLOOR_CREDIT: Duration = Duration::from_millis(30);
-/// The longest pause after a step. If a step seems to call for more, the process was probably
-/// suspended during it.
+/// The longest pause after a step of background work. If a step's measured time calls for a longer
+/// pause, the process was probably suspended during the step.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The maximum that one late sample contributes, so that a single stall does not count as overload.
 /// A node is overloaded if its late samples add up to half an interval, for example because of
 /// requests from other nodes.
 const LATE_SAMPLE_MAX: Duration = Duration::from_millis(10);
-/// The share of all deferred classes together.
+/// The share of the thread that all deferred work classes get together.
 const DEFERRED_PERCENT: u32 = 1;
 /// How long a node is considered overloaded after the last overload signal. Some signals arrive
 /// only once a second.
@@ -54,7 +56,7 @@ const OVERLOAD_HOLD: Duration = Duration::from_secs(2);
 /// Overdue work is deferred again once its deferral age has fallen by 1/`OVERDUE_HYSTERESIS` of the
 /// maximum.
 const OVERDUE_HYSTERESIS: u32 = 12;
-/// The assumed cost of a step, unless the driver measures it.
+/// The assumed duration of a step of background work, unless the driver measures it.
 const STEP_TIME: Duration = Duration::from_micros(500);
 
 /// A component that does background work in steps, like Garage's trait of the same name.
@@ -67,7 +69,8 @@ pub(crate) trait Worker {
     fn step(&mut self, cx: &mut NodeContext);
 }
 
-/// Returns the minimum and maximum floor of a class, in percent of the thread's time.
+/// Returns the range of a work class's guaranteed share (its *floor*), in percent of the thread's
+/// time.
 fn floor_percent_range(class: WorkClass) -> (u32, u32) {
     match class {
         WorkClass::Listing => (100, 100),
@@ -91,13 +94,14 @@ struct TimeBudget {
 }
 
 impl TimeBudget {
-    /// Starts a step. If this budget is empty, another budget has allowed the step, so no debt is
-    /// carried over.
+    /// Starts a step of background work. If this budget is empty, another budget has allowed the
+    /// step, so no debt is carried over.
     fn begin(&mut self, now: Time, credit: Duration) {
         self.from = self.ready_at.clamp(now.before(credit), now);
     }
 
-    /// Sets the cost of the latest step.
+    /// Charges the latest step of background work, which ran for `took`, to a budget of `percent`
+    /// percent of the thread.
     fn charge(&mut self, took: Duration, percent: u32) {
         self.ready_at = self.from.after((took * 100 / percent).min(PAUSE_MAX));
     }
@@ -107,7 +111,8 @@ impl TimeBudget {
 struct ClassState {
     floor: TimeBudget,
     floor_percent: u32,
-    /// Grows while the class uses its whole floor, and shrinks otherwise.
+    /// The age of the class's backlog. It grows while the class uses its whole guaranteed share,
+    /// and shrinks otherwise.
     backlog: Duration,
     last_step_at: Time,
     /// The sequence number of the class's latest step, counted across all classes.
@@ -125,7 +130,8 @@ struct DeferralState {
     overloaded_until: Time,
     /// Every step of a deferrable class is charged here.
     budget: TimeBudget,
-    /// Grows while the node is overloaded and this budget is used up, and shrinks otherwise.
+    /// How long work has been deferred. It grows while the node is overloaded and `budget` is used
+    /// up, and shrinks otherwise.
     age: Duration,
     age_max: Duration,
     is_overdue: bool,
@@ -153,7 +159,7 @@ impl DeferralState {
     }
 }
 
-/// Decides when each class may take its next step.
+/// Decides when each class of background work may run its next step.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
     classes: [ClassState; WorkClass::ALL.len()],
@@ -166,7 +172,7 @@ pub(crate) struct Scheduler {
     /// The number of queueing delay samples in the current interval, and how many of them were
     /// late.
     samples: (u32, u32),
-    /// The sum of the late samples.
+    /// The sum of the queueing delay samples that were late in the current interval.
     late_time: Duration,
     interval_began: Time,
     deferral: DeferralState,
@@ -222,7 +228,8 @@ impl Scheduler {
         self.deferral.is_suspended() && self.deferral.has_backlog(now)
     }
 
-    /// Takes a sample of the queueing delay, and adapts the share at the end of an interval.
+    /// Records a sample of the queueing delay. At the end of an interval, also adjusts the
+    /// background work's share of the thread.
     pub(crate) fn note_delay(&mut self, now: Time, delay: Duration) {
         self.samples.0 += 1;
         if delay > DELAY_TARGET && self.is_busy(now) {
@@ -248,7 +255,7 @@ impl Scheduler {
         }
     }
 
-    /// When a class may take its next step.
+    /// Returns when a class of background work may run its next step.
     pub(crate) fn ready_at(&self, class: WorkClass) -> Time {
         let state = &self.classes[class as usize];
         let deferral = &self.deferral;
@@ -299,7 +306,7 @@ impl Scheduler {
         self.classes[class as usize].paused_until = until;
     }
 
-    /// Replaces the assumed cost of the latest step by its measured time.
+    /// Replaces the assumed duration of the latest step of background work with its measured one.
     pub(crate) fn end_step(&mut self, took: Duration) {
         if let Some(class) = self.running.take() {
             self.classes[class as usize].spent += took;
@@ -351,14 +358,14 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
     const LOW: Option<Duration> = Some(Duration::ZERO);
-    /// The queueing delay of one sample in twenty.
+    /// A queueing delay above the target. The tests apply it to one sample in twenty.
     const HIGH: Option<Duration> = Some(Duration::from_millis(3));
     /// Like `HIGH`, but long enough that the late samples take most of the time.
     const OVERLOAD: Option<Duration> = Some(Duration::from_millis(10));
 
     /// Runs two classes that always have work, with requests arriving if `delay` is set. Returns
     /// each class's percentage of the thread's time in the last second.
-    fn run(
+    fn run_and_measure_shares(
         scheduler: &mut Scheduler,
         seconds: std::ops::Range<u64>,
         delay: Option<Duration>,
@@ -399,30 +406,44 @@ mod tests {
     #[test]
     fn the_share_follows_the_delay_and_the_floors_rise_with_the_backlog() {
         let scheduler = &mut Scheduler::new(HOUR);
-        assert_eq!(run(scheduler, 1..3, HIGH), [6, 3]);
-        assert_eq!(run(scheduler, 3..40, HIGH), [25, 15]);
-        assert_eq!(run(scheduler, 80..81, HIGH), [5, 3], "a new backlog");
-        assert_eq!(run(scheduler, 81..90, LOW), [25, 25]);
-        assert_eq!(run(scheduler, 90..92, None), [50, 50]);
-        assert_eq!(run(scheduler, 99..100, LOW), [7, 7], "after a pause");
+        assert_eq!(run_and_measure_shares(scheduler, 1..3, HIGH), [6, 3]);
+        assert_eq!(run_and_measure_shares(scheduler, 3..40, HIGH), [25, 15]);
+        assert_eq!(
+            run_and_measure_shares(scheduler, 80..81, HIGH),
+            [5, 3],
+            "a new backlog"
+        );
+        assert_eq!(run_and_measure_shares(scheduler, 81..90, LOW), [25, 25]);
+        assert_eq!(run_and_measure_shares(scheduler, 90..92, None), [50, 50]);
+        assert_eq!(
+            run_and_measure_shares(scheduler, 99..100, LOW),
+            [7, 7],
+            "after a pause"
+        );
     }
 
     #[test]
     fn overload_postpones_only_deferrable_work_until_it_is_overdue() {
         let scheduler = &mut Scheduler::new(Duration::from_secs(60));
-        assert_eq!(run(scheduler, 1..50, OVERLOAD), [25, 1]);
+        assert_eq!(run_and_measure_shares(scheduler, 1..50, OVERLOAD), [25, 1]);
         assert!(!scheduler.runs_deferred_work(Time(50_000_000)));
-        assert_eq!(run(scheduler, 50..100, OVERLOAD), [25, 15]);
+        assert_eq!(
+            run_and_measure_shares(scheduler, 50..100, OVERLOAD),
+            [25, 15]
+        );
         assert!(scheduler.runs_deferred_work(Time(100_000_000)));
-        assert_eq!(run(scheduler, 100..120, LOW), [25, 25]);
-        assert_eq!(run(scheduler, 120..125, OVERLOAD), [25, 1]);
+        assert_eq!(run_and_measure_shares(scheduler, 100..120, LOW), [25, 25]);
+        assert_eq!(
+            run_and_measure_shares(scheduler, 120..125, OVERLOAD),
+            [25, 1]
+        );
     }
 
     #[test]
     fn low_disk_space_disables_deferral() {
         let scheduler = &mut Scheduler::new(HOUR);
         scheduler.set_low_on_space(true);
-        assert_eq!(run(scheduler, 1..40, OVERLOAD), [25, 15]);
+        assert_eq!(run_and_measure_shares(scheduler, 1..40, OVERLOAD), [25, 15]);
         assert!(scheduler.runs_deferred_work(Time(40_000_000)));
     }
 }

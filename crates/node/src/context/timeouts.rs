@@ -64,7 +64,7 @@ impl AdaptiveTimeouts {
 
     /// Resets a peer's state after its connection has closed. No more responses will arrive, and a
     /// new connection may be faster.
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget_peer(&mut self, node: NodeId) {
         self.slowest.remove(&node);
         self.sent.retain(|_, (to, _)| *to != node);
         self.backoffs.retain(|(peer, _), _| *peer != node);
@@ -131,7 +131,7 @@ mod tests {
         );
         let other = timeouts.start_request(now, RequestId(4), NodeId(2), SECOND);
         assert_eq!(other.since(now), SECOND, "another node");
-        // The slowest response expires.
+        // After this long, the peer's slowest response time is forgotten.
         now = now.after(LONGEST);
         assert_eq!(
             send_request(&mut timeouts, &mut now, 5, SECOND / 4),

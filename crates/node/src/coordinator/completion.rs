@@ -48,7 +48,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends a response, with the explanation if the client requested one.
+    /// Sends a response, with the query trace (explanation) if the client requested one.
     pub(crate) fn send_response(
         &mut self,
         cx: &mut NodeContext,
@@ -57,8 +57,7 @@ impl Coordinator {
     ) {
         let response = match (request_cx.explain_log, response) {
             (None, response) => response,
-            // This response comes from another coordinator, which has already added its
-            // explanation.
+            // A forwarded request's response already contains the remote coordinator's explanation.
             (Some(_), response @ Response::Explained(_)) => response,
             (Some(log), response) => {
                 cx.emit(Event::Explained);
@@ -71,7 +70,7 @@ impl Coordinator {
 
     /// Cancels the reads and writes of disconnected clients, including on the nodes to which they
     /// were forwarded. Sends no response. Bucket and cluster changes continue.
-    pub(crate) fn abandon(
+    pub(crate) fn abandon_requests(
         &mut self,
         cx: &mut NodeContext,
         is_disconnected: impl Fn(ReplyTo) -> bool,

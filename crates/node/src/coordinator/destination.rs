@@ -1,4 +1,4 @@
-//! Decides whether this node coordinates a request or forwards it, given its path's ranking of the
+//! Decides whether this node coordinates a request or forwards it, given a ranking of the key's
 //! replicas.
 
 use quorate_protocol::Rejection;
@@ -61,7 +61,7 @@ impl RoutingConstraints {
 /// # Errors
 /// If the request was forwarded here under an outdated layout, or if this node is chosen but may
 /// not coordinate in its current state.
-pub(crate) fn destination(
+pub(crate) fn choose_destination(
     cx: &NodeContext,
     req: &KeyRequest,
     locality: Locality,
@@ -77,8 +77,8 @@ pub(crate) fn destination(
         if locality.nodes(cx, &req.target).any(|node| node == me) {
             return coordinate_locally();
         }
-        // Make the sender choose again. For a local client this node is the sender, and does so
-        // below.
+        // Reject a forwarded request, so that its sender chooses another coordinator. For a local
+        // client's request, this node chooses one below.
         if req.forwarded_by().is_some() {
             let version = cx.layouts.version();
             return Err(Rejection::LayoutMismatch { version });

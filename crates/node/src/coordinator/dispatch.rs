@@ -52,7 +52,7 @@ impl Coordinator {
                 if let ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }) = reply {
                     cx.on_wrong_layout(from);
                 }
-                self.on_scanned(cx, id, message_id, Some(reply));
+                self.on_scan_reply(cx, id, message_id, Some(reply));
             }
             RequestKind::Status(status) => {
                 match reply {
@@ -96,17 +96,17 @@ impl Coordinator {
                     self.advance_change(cx, id);
                 }
                 RequestKind::List(list) => {
-                    for scan in list.scans_at(node) {
-                        self.on_scanned(cx, id, scan, None);
+                    for scan in list.scans_in_flight_to(node) {
+                        self.on_scan_reply(cx, id, scan, None);
                     }
                 }
-                // A repair learns of the loss through its maintenance requests.
+                // A repair detects the lost node when its own maintenance requests fail.
                 RequestKind::Repair(_) => {}
                 RequestKind::Status(status) => {
                     status.mark_failed(node);
                     self.advance_status(cx, id);
                 }
-                // Pre-reads detect the loss themselves.
+                // A write's pre-reads are separate requests, which handle the lost node themselves.
                 RequestKind::Apply
                 | RequestKind::Forward(_)
                 | RequestKind::PreRead(_)

@@ -21,7 +21,7 @@ pub(crate) struct KeyRequest {
     pub(crate) target: KeyTarget,
     pub(crate) operations: DecodedOperations,
     pub(crate) session: Option<Arc<Session>>,
-    /// The stage that the request has just completed.
+    /// The wait stage that the request has just completed, such as validation or prefetch.
     pub(crate) passed: Stage,
 }
 

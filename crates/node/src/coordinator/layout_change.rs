@@ -70,7 +70,7 @@ impl Coordinator {
             return; // The fan-out is still to come, and will use the current replicas.
         }
         let before = write.hints_outstanding();
-        write.promote(&replicas);
+        write.mark_promoted_replicas(&replicas);
         let recipients: Vec<NodeId> = replicas
             .into_iter()
             .filter(|n| !write.was_sent_to(*n))
@@ -113,7 +113,7 @@ impl Coordinator {
         request_cx.began = cx.now;
         cx.emit(Event::ReadRerouted);
         let restarted = requirements.and_then(|requirements| {
-            self.read(
+            self.begin_read(
                 cx,
                 request_cx.clone(),
                 target.clone(),

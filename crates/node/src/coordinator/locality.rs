@@ -20,18 +20,18 @@ use crate::coordinator::key_request::KeyRequest;
 /// Whether a node may forward a request to another region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Locality {
-    /// Always.
+    /// The request may be forwarded to any region.
     Any,
-    /// Only while no replica of the key in the local region is connected.
+    /// The request leaves the region only while no local replica of the key is connected.
     PreferLocal,
-    /// Only if the local region has no replicas of the key.
+    /// The request leaves the region only if the region has no replicas of the key.
     LocalOnly,
 }
 
 impl Locality {
     /// Returns the locality implied by a request's quorums. `may_read` tells whether a write to a
     /// key may need a quorum read.
-    pub(crate) fn of(
+    pub(crate) fn for_request(
         cx: &NodeContext,
         req: &KeyRequest,
         may_read: impl Fn(&KeyWrite, &[Operation]) -> bool,

@@ -86,8 +86,8 @@ pub(crate) struct Coordinator {
     /// The layout that serves reads, as JSON for clients. Built lazily.
     layout_json: OnceCell<Bytes>,
     requests: BTreeMap<RequestId, RequestState>,
-    /// Repeated replica queries: maps a message id to the read's id and its repeat count for that
-    /// replica.
+    /// Maps the message id of each repeated replica query to its read, and to the number of times
+    /// that the read has repeated its query to that replica.
     follow_ups: SmallMap<RequestId, (RequestId, u32)>,
     /// Maps the message id of each in-flight scan to its listing.
     scans: SmallMap<RequestId, RequestId>,
@@ -166,7 +166,7 @@ impl Coordinator {
 
     /// The deadline of the listing that a scan belongs to.
     pub(crate) fn deadline_of_scan(&self, scan: RequestId) -> Option<Time> {
-        self.deadline_of(*self.scans.get(&scan)?)
+        self.request_deadline(*self.scans.get(&scan)?)
     }
 
     /// When the next timer of a request is due.
@@ -180,7 +180,7 @@ impl Coordinator {
     pub(crate) fn layout_json(&self, cx: &NodeContext) -> Bytes {
         let json = self
             .layout_json
-            .get_or_init(|| layouts::describe(&cx.layouts));
+            .get_or_init(|| layouts::read_layout_json(&cx.layouts));
         json.clone()
     }
 
@@ -262,17 +262,17 @@ pub(crate) struct RequestContext {
     /// pre-read.
     pub(crate) began: Time,
     pub(crate) deadline: Time,
-    /// The explanation, if the client requested one.
+    /// The query trace, if the client requested an explanation.
     pub(crate) explain_log: Option<Box<ExplainLog>>,
     pub(crate) trace: Option<Trace>,
     /// See [`Header::principals`](quorate_protocol::Header::principals).
     pub(crate) principals: Vec<Principal>,
     /// See [`Header::uses_response_memory`](quorate_protocol::Header::uses_response_memory).
     pub(crate) uses_response_memory: bool,
-    /// The ownership under which the request runs, if it is an exclusive write or the pre-read of
-    /// one.
+    /// The write ownership under which the request runs, if it is an exclusive write or the
+    /// pre-read of one.
     pub(crate) ownership: Option<OwnershipId>,
-    /// How long the request has waited for this node's disk. `None` if it was not parked.
+    /// How long the request has waited for this node's disk. `None` if it needed no prefetch.
     pub(crate) disk_wait: Option<Duration>,
     /// The request's id in the wait queues. `None` until it first waits.
     pub(crate) waiting_id: Option<RequestId>,
@@ -322,17 +322,17 @@ pub(crate) enum Timer {
     Hedge,
     /// The initial queries timed out: escalate to all remaining nodes.
     Escalation,
-    /// A relay timed out: bypass it.
+    /// The replica that relays a write within a remote region is overdue: send the write directly.
     Relay,
     /// The grace period for a required reconnect has expired.
     Reconnect,
     /// Retry a write on bootstrapping replicas.
     Resend,
-    /// Send a write's withheld hints.
+    /// Send the large hints that a write has withheld from its fallbacks.
     Hints,
     /// A delayed read repair is due.
     Repair,
-    /// A reservation expired before its write arrived.
+    /// A key reservation expired before the reserving client's write arrived.
     Reservation,
 }
 
@@ -355,7 +355,8 @@ impl RequestKind {
     }
 }
 
-/// A completed subrequest. The coordinator resumes its parent in a separate step.
+/// A completed subrequest. The coordinator resumes its parent request later, through the local
+/// message queue.
 pub(crate) enum Subrequest {
     /// The emptiness check that precedes some bucket changes.
     BucketCheck(Box<BucketCheck>),
@@ -399,7 +400,7 @@ pub(crate) struct KeyRead {
     pub(crate) read: RequestId,
     /// The result, or the error response if the read failed.
     pub(crate) found: Result<KeyReadResult, Response>,
-    /// The parent's explanation, if the read has been adding to it.
+    /// The parent write's query trace, if the read has been adding to it.
     pub(crate) log: Option<Box<ExplainLog>>,
 }
 

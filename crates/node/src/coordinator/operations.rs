@@ -12,8 +12,8 @@ use crate::coordinator::read::state::ReadPurpose;
 /// write decodes them once.
 pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
 
-/// Decodes the operations of a request. Only a write has any.
-pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Rejection> {
+/// Decodes the CRDT operations of a request. Returns an empty list unless it is a write.
+pub(crate) fn decode_request_operations(request: &Request) -> Result<DecodedOperations, Rejection> {
     match request {
         Request::Write(write) => decode_operations(write),
         _ => Ok(DecodedOperations::new()),
@@ -24,19 +24,22 @@ pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Reje
 pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Rejection> {
     let mut named = 0;
     let keys = write.keys.iter().map(|key| match &key.action {
-        Action::Change(change) => decode_all(&change.operations, &mut named),
+        Action::Change(change) => decode_operation_list(&change.operations, &mut named),
         Action::Put(_) | Action::Delete | Action::Expire(_) | Action::Lock(_) => Ok(Vec::new()),
     });
     keys.collect()
 }
 
 /// Decodes operations. `named` is the running count of elements and fields in the request.
-fn decode_all(encoded: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Rejection> {
+fn decode_operation_list(
+    encoded: &[Bytes],
+    named: &mut usize,
+) -> Result<Vec<Operation>, Rejection> {
     let mut operations = Vec::new();
     for bytes in encoded {
         let operation = Operation::decode(bytes)
             .map_err(|e| Rejection::Malformed(format!("cannot decode the operation: {e}")))?;
-        *named += operation.named();
+        *named += operation.item_count();
         if *named > NAMED_MAX {
             return Err(Rejection::InvalidArgument(format!(
                 "too many elements and fields (limit {NAMED_MAX}); split the request"
@@ -47,8 +50,8 @@ fn decode_all(encoded: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Re
     Ok(operations)
 }
 
-/// The read purpose of a get.
-pub(crate) fn purpose_of(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, Rejection> {
+/// Determines whether a get returns the stored value or the replies to Redis commands.
+pub(crate) fn decode_read_purpose(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, Rejection> {
     // A bucket that supports no commands gets a plain response, from which the client learns that
     // the bucket is empty or of another kind.
     if !target.policy.values.has_commands {
@@ -57,7 +60,7 @@ pub(crate) fn purpose_of(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, R
     let Some(commands) = &get.commands else {
         return Ok(ReadPurpose::Response);
     };
-    decode_all(commands, &mut 0)?
+    decode_operation_list(commands, &mut 0)?
         .into_iter()
         .map(|operation| match operation.into_command() {
             Some(command) if command.only_reads() => Ok(command),

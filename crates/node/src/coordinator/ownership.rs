@@ -45,7 +45,7 @@ const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct OwnershipTable {
     all: BTreeMap<OwnershipId, Ownership>,
-    /// The ownerships with unprocessed events.
+    /// The write ownerships that have unprocessed events.
     due: BTreeSet<OwnershipId>,
     /// Permission requests received from unconnected replicas, with their arrival times.
     unconnected: SmallMap<NodeId, Time>,
@@ -62,7 +62,7 @@ struct Ownership {
     requested: SmallMap<NodeId, (RequestId, Time)>,
     /// The replicas that wait for this node's permission.
     requesters: SmallMap<NodeId, PermissionRequest>,
-    /// The queued writes.
+    /// The writes that are waiting for this node to acquire the ownership.
     waiting: BTreeSet<RequestId>,
     /// The number of in-flight writes and their pre-reads.
     running: usize,
@@ -70,7 +70,7 @@ struct Ownership {
 
 struct PermissionRequest {
     id: RequestId,
-    /// Whether this node has started writes since the replica's request.
+    /// Whether this node has started writes since it received this permission request.
     has_waited_one_round: bool,
 }
 
@@ -84,14 +84,14 @@ impl Ownership {
 }
 
 /// Returns the ownership required for exclusive writes to a key.
-pub(crate) fn ownership_of(target: &KeyTarget) -> OwnershipId {
+pub(crate) fn required_ownership(target: &KeyTarget) -> OwnershipId {
     OwnershipId {
         vnode: target.vnode,
         is_local: target.policy.local_conditions,
     }
 }
 
-/// The ownership for which a request waits.
+/// Returns the write ownership for which a request is waiting, if any.
 fn awaited_ownership(kind: &RequestKind) -> Option<OwnershipId> {
     if let RequestKind::Waiting(write) = kind
         && let Stage::Ownership(id) = write.stage
@@ -139,7 +139,7 @@ impl OwnershipTable {
         })
     }
 
-    /// Whether writes wait for this ownership.
+    /// Whether any writes are waiting for this node to acquire this write ownership.
     pub(crate) fn is_awaited(&self, id: OwnershipId) -> bool {
         let ownership = self.all.get(&id);
         ownership.is_some_and(|ownership| !ownership.waiting.is_empty())
@@ -357,8 +357,8 @@ impl OwnershipTable {
 }
 
 impl Coordinator {
-    /// Advances the ownerships with pending work and starts their writes, or returns `None` if
-    /// there are none. Returns the newly acquired vnodes, whose local replicas may be stale.
+    /// Processes pending write ownership events and starts the writes that may now run. Returns the
+    /// newly acquired vnodes, whose local replicas may be stale, or `None` if no event was pending.
     pub(crate) fn advance_ownership(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
         self.ownerships.retry_requests(cx);
         if self.ownerships.due.is_empty() {

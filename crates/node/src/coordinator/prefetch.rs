@@ -15,8 +15,9 @@ use crate::coordinator::waiting::Stage;
 use crate::replica::rows::prefetch::hint_rows;
 use crate::replica::rows::{KeyRef, leaves};
 
-/// The wait required before the local replica can apply a write. `None` if it can proceed, and for
-/// a get, whose replicas prefetch for themselves. An overwrite may need only the record header.
+/// Returns the condition that a write must wait for before the local replica can apply it. Returns
+/// `None` if the write can proceed, and for a get, whose replicas prefetch for themselves. An
+/// overwrite may need only the record header.
 pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
     if !req.request.is_write() || is_prefetched(req) {
         return None;
@@ -25,22 +26,22 @@ pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitC
     let header_only = || match (req.writes(), &req.operations[..]) {
         ([key], [operations]) if cx.is_replica(target.vnode) => {
             let key_ref = KeyRef::new(target.vnode, target.id, key.key.as_bytes());
-            may_need_only_header(cx, key, operations).then(|| leaves::shortcut(key_ref))
+            may_need_only_header(cx, key, operations).then(|| leaves::header_skip_rule(key_ref))
         }
         _ => None,
     };
-    cx.wait_for_rows(req.writes().len(), header_only, || {
+    cx.wait_condition_for_rows(req.writes().len(), header_only, || {
         rows_to_prefetch(cx, req)
     })
 }
 
-/// The wait required before this node can load a request's full records.
+/// Returns the condition to wait for before this node can load a request's full records.
 pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
     if is_prefetched(req) {
         return None;
     }
     let key_count = req.writes().len().max(1);
-    cx.wait_for_rows(key_count, || None, || rows_to_prefetch(cx, req))
+    cx.wait_condition_for_rows(key_count, || None, || rows_to_prefetch(cx, req))
 }
 
 fn is_prefetched(req: &KeyRequest) -> bool {
@@ -78,7 +79,7 @@ impl Coordinator {
             .inspect_err(|_| cx.emit(Event::ParkedRejected))?;
         let bytes = req.request.bytes();
         let deadline = req.request_cx.deadline;
-        let id = self.wait(cx, req.request_cx, req.header, req.request, Stage::Prefetch);
+        let id = self.wait_in_stage(cx, req.request_cx, req.header, req.request, Stage::Prefetch);
         cx.park(ParkedWork::Write(id), wait, bytes, deadline);
         Ok(())
     }
@@ -118,7 +119,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether a request was parked, or belongs to a write that was.
+    /// Whether a request, or the write that it belongs to, has waited for a prefetch from disk.
     pub(crate) fn has_waited_for_disk(&self, id: RequestId) -> bool {
         self.requests
             .get(&id)

@@ -61,7 +61,7 @@ impl WriteRequirements {
     pub(crate) fn needs_ack_from(&self, node: NodeId) -> bool {
         [&self.w, &self.pw, &self.dw]
             .iter()
-            .any(|quorum| quorum.counts(node))
+            .any(|quorum| quorum.counts_towards_quorum(node))
     }
 }
 
@@ -73,9 +73,9 @@ pub(crate) struct QuorumRequirements<'a> {
     pub(crate) options: &'a Options,
     /// The session history of the key, if the request belongs to a session.
     pub(crate) session: Option<&'a Arc<Session>>,
-    /// See [`KeyTarget::origin`].
+    /// The node to whose region local quorums refer, if remote. See [`KeyTarget::origin`].
     pub(crate) origin: Option<RemoteOrigin>,
-    /// See [`KeyTarget::homes`].
+    /// The remote home regions in which a majority is required. See [`KeyTarget::homes`].
     pub(crate) homes: &'a [u16],
 }
 
@@ -123,15 +123,20 @@ impl<'a> QuorumRequirements<'a> {
         })
     }
 
-    /// The home region of these replicas, if the request needs a majority of it.
-    fn needed_home(&self, replicas: &[ReplicaNode]) -> Option<u16> {
+    /// Returns the home region of these replicas (the region that hosts their write owner), if the
+    /// request needs a majority there.
+    fn required_home_region(&self, replicas: &[ReplicaNode]) -> Option<u16> {
         let home = replicas.first()?.region;
         self.homes.contains(&home).then_some(home)
     }
 
-    /// Adds a majority of the home region of these replicas to a quorum, if the request needs it.
-    fn with_home(&self, needed: QuorumSpec, replicas: &[ReplicaNode]) -> QuorumSpec {
-        let Some(home) = self.needed_home(replicas) else {
+    /// Extends a quorum by a majority in the write owner's home region, if the request needs one.
+    fn with_home_region_majority(
+        &self,
+        needed: QuorumSpec,
+        replicas: &[ReplicaNode],
+    ) -> QuorumSpec {
+        let Some(home) = self.required_home_region(replicas) else {
             return needed;
         };
         let majority = QuorumSpec::new("home", Quorum::Local, replicas, home, false);
@@ -189,7 +194,8 @@ impl<'a> QuorumRequirements<'a> {
             };
             needed.describe(name, self.quorum(replicas, requested, default), replicas)
         });
-        let needs_home = self.needed_home(replicas).is_some() || (writes && !self.homes.is_empty());
+        let needs_home =
+            self.required_home_region(replicas).is_some() || (writes && !self.homes.is_empty());
         let home = needs_home.then(|| "a majority in the remote home region".to_owned());
         quorums.chain(home).collect()
     }
@@ -198,7 +204,7 @@ impl<'a> QuorumRequirements<'a> {
     pub(crate) fn read(&self) -> Result<ReadRequirements, Rejection> {
         let r = self.read_quorum("r", self.options.r, self.defaults.r, false)?;
         Ok(ReadRequirements {
-            r: self.with_home(r, self.placement.readers_with_dead(self.partition)),
+            r: self.with_home_region_majority(r, self.placement.readers_with_dead(self.partition)),
             pr: self.read_quorum("pr", self.options.pr, self.defaults.pr, true)?,
             sloppy: self.sloppy(),
             options: *self.options,
@@ -247,7 +253,7 @@ impl<'a> QuorumRequirements<'a> {
     pub(crate) fn write(&self) -> Result<WriteRequirements, Rejection> {
         let w = self.write_quorum("w", self.options.w, self.defaults.w, false)?;
         let layouts = self.placement.writers(self.partition);
-        let w = layouts.fold(w, |w, replicas| self.with_home(w, replicas));
+        let w = layouts.fold(w, |w, replicas| self.with_home_region_majority(w, replicas));
         let pw = self.write_quorum("pw", self.options.pw, self.defaults.pw, true)?;
         let dw = self.write_quorum("dw", self.options.dw, self.defaults.dw, true)?;
         Ok(WriteRequirements {

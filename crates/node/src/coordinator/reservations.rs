@@ -16,7 +16,7 @@ use quorate_protocol::{BucketId, Request, RequestId};
 use crate::cluster::target::KeyTarget;
 use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::key_request::KeyRequest;
-use crate::coordinator::ownership::ownership_of;
+use crate::coordinator::ownership::required_ownership;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Coordinator, Timer};
 use crate::time::Time;
@@ -56,13 +56,13 @@ pub(crate) struct Reservation {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReservationDecision {
     Granted,
-    /// The request may start, and then releases the reservation with this timer id.
+    /// The request may start, and then releases the key reservation with this timer id.
     Releases(RequestId),
-    /// Another client has reserved the group.
+    /// Another client has reserved the key's group.
     Blocked,
 }
 
-fn group_of(target: &KeyTarget) -> GroupKey {
+fn group_key(target: &KeyTarget) -> GroupKey {
     let group = target.policy.grouping.group_of(&target.key);
     (target.id, group.into_owned())
 }
@@ -83,8 +83,8 @@ fn reservation_timeout(cx: &NodeContext, target: &KeyTarget) -> Duration {
 }
 
 impl Coordinator {
-    /// Decides whether an exclusive request may start, and reserves its group if requested.
-    pub(crate) fn reserve(
+    /// Decides whether an exclusive request may start, and reserves its key group if requested.
+    pub(crate) fn check_or_reserve_group(
         &mut self,
         cx: &mut NodeContext,
         target: &KeyTarget,
@@ -97,7 +97,7 @@ impl Coordinator {
         if only_reads || (number.is_none() && self.reservations.is_empty()) {
             return ReservationDecision::Granted;
         }
-        let group = group_of(target);
+        let group = group_key(target);
         if let Some(held) = self.reservations.get(&group) {
             let has_time = deadline > held.timer.0.after(RESERVATION_MAX);
             let waiting_max = if target.policy.values.is_exclusive {
@@ -105,7 +105,8 @@ impl Coordinator {
             } else {
                 WAITING_BEFORE_ADMISSION_MAX
             };
-            // Blocked requests must leave memory for the requests of other groups.
+            // Limit the blocked requests, so that they leave memory for requests to other key
+            // groups.
             let has_capacity = held.waiting.len() < waiting_max
                 && self.bytes_in_flight + request.bytes()
                     <= cx.config.limits.requests_bytes_max / 4;
@@ -125,7 +126,7 @@ impl Coordinator {
             // A draining node would reject the write that ends the reservation.
             && !self.is_draining()
             && self.reservations.len() < RESERVATIONS_MAX
-            && !self.ownerships.is_awaited(ownership_of(target))
+            && !self.ownerships.is_awaited(required_ownership(target))
         {
             let timer = (cx.now.after(reservation_timeout(cx, target)), cx.fresh_id());
             self.timers.insert((timer.0, timer.1, Timer::Reservation));
@@ -142,8 +143,8 @@ impl Coordinator {
     /// Queues a request that is [`ReservationDecision::Blocked`].
     pub(crate) fn wait_for_reservation(&mut self, cx: &mut NodeContext, req: KeyRequest) {
         let stage = Stage::Reservation;
-        let id = self.wait(cx, req.request_cx, req.header, req.request, stage);
-        let held = self.reservations.get_mut(&group_of(&req.target));
+        let id = self.wait_in_stage(cx, req.request_cx, req.header, req.request, stage);
+        let held = self.reservations.get_mut(&group_key(&req.target));
         held.expect("the request is blocked").waiting.push(id);
     }
 

@@ -224,7 +224,7 @@ impl Coordinator {
         }
     }
 
-    /// Encodes and authenticates a context for clients.
+    /// Encodes a causal context for clients, with an authentication tag.
     fn seal_context(&self, cx: &NodeContext, target: &KeyTarget, context: &CausalContext) -> Bytes {
         let bucket = target.id.0;
         let key = target.key.as_bytes();

@@ -1,4 +1,5 @@
-//! The coordinator's entry point: validates a request, classifies it, and passes it to its path.
+//! The coordinator's entry point: validates a request, classifies it, and passes it to the quorum,
+//! owner-serialized or consensus path.
 //!
 //! Validation runs once. A request may then wait in each [`Stage`], and is classified and routed
 //! again after every wait, because its bucket, the layouts or the owner may have changed.
@@ -11,7 +12,7 @@ use crate::api::Event;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::key_request::KeyRequest;
-use crate::coordinator::operations::operations_of;
+use crate::coordinator::operations::decode_request_operations;
 use crate::coordinator::paths::{RequestClass, classify};
 use crate::coordinator::waiting::{Stage, WaitingRequest};
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
@@ -19,7 +20,7 @@ use crate::permissions::Permission;
 
 impl Coordinator {
     /// Starts a request from a client or a forwarding node.
-    pub(crate) fn accept(
+    pub(crate) fn accept_request(
         &mut self,
         cx: &mut NodeContext,
         reply_to: ReplyTo,
@@ -48,8 +49,8 @@ impl Coordinator {
 
     /// Routes a request whose wait has ended. Another node may be its coordinator by now.
     pub(crate) fn resume(&mut self, cx: &mut NodeContext, id: RequestId) {
-        if self.deadline_of(id).is_some_and(|at| at <= cx.now) {
-            return self.finish(cx, id, WaitingRequest::timeout());
+        if self.request_deadline(id).is_some_and(|at| at <= cx.now) {
+            return self.finish(cx, id, WaitingRequest::timeout_response());
         }
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -63,7 +64,8 @@ impl Coordinator {
             request,
         } = *waiting;
         if matches!(stage, Stage::Forwarding | Stage::Reservation) {
-            // Restart the hedge and escalation timeouts, because no replica caused this wait.
+            // Restart the hedge and escalation timeouts, because the time spent waiting here was
+            // not replica latency.
             request_cx.began = cx.now;
         }
         let reply_to = request_cx.reply_to;
@@ -72,7 +74,7 @@ impl Coordinator {
         }
     }
 
-    /// Routes a request that has `passed` a stage. Its path forwards, queues or starts it.
+    /// Classifies a request that has `passed` a wait stage, and then forwards, queues or starts it.
     fn route(
         &mut self,
         cx: &mut NodeContext,
@@ -86,7 +88,7 @@ impl Coordinator {
         };
         let target = cx.target(bucket, key);
         target.policy.placement.check_readable(bucket)?;
-        let operations = operations_of(&request)?;
+        let operations = decode_request_operations(&request)?;
         let session = match &header.session {
             Some(tokens) => Some(Arc::new(self.decode_session(cx, &target, tokens)?)),
             None => None,

@@ -50,7 +50,8 @@ impl Coordinator {
                 .open(bucket.0, target.key.as_bytes(), sealed)
                 .map_err(|error| Rejection::BadContext(error.to_string()))?;
             match generation.cmp(&target.id.generation()) {
-                // Everything in an earlier generation was removed.
+                // Ignore the history of an earlier bucket generation, whose values were all
+                // removed.
                 Ordering::Less => continue,
                 Ordering::Equal => {}
                 Ordering::Greater => {

@@ -11,7 +11,7 @@ use crate::time::Time;
 
 impl Coordinator {
     /// Removes the next timer and returns it, if it is due.
-    pub(crate) fn next_timer(&mut self, cx: &mut NodeContext) -> Option<(RequestId, Timer)> {
+    pub(crate) fn pop_due_timer(&mut self, cx: &mut NodeContext) -> Option<(RequestId, Timer)> {
         let &(due_at, id, timer) = self.timers.first()?;
         if due_at > cx.now {
             return None;
@@ -34,7 +34,9 @@ impl Coordinator {
             (Timer::Hedge, Some(RequestKind::Read(_))) => self.on_hedge(cx, id),
             (Timer::Hedge, Some(RequestKind::Forward(_))) => self.hedge_forward(cx, id),
             (Timer::Escalation, Some(RequestKind::Read(_))) => self.escalate_read(cx, id),
-            (Timer::Escalation, Some(RequestKind::Forward(_))) => self.coordinate_forwarded(cx, id),
+            (Timer::Escalation, Some(RequestKind::Forward(_))) => {
+                self.coordinate_locally_after_failover(cx, id)
+            }
             (Timer::Escalation, Some(RequestKind::List(_))) => self.escalate_list(cx, id),
             (Timer::Escalation, Some(RequestKind::Write(write))) => {
                 write.prefers_primaries = false;
@@ -56,7 +58,7 @@ impl Coordinator {
             RequestKind::Forward(forward) => forward.quorum_failure(failure),
             RequestKind::Change(change) => change.quorum_failure(failure),
             RequestKind::List(list) => list.quorum_failure(failure),
-            RequestKind::Waiting(_) => WaitingRequest::timeout(),
+            RequestKind::Waiting(_) => WaitingRequest::timeout_response(),
             RequestKind::Status(_) => return self.finish_status(cx, id),
             RequestKind::Repair(_) => return self.finish_repair(cx, id),
             // The pre-reads have the same deadline, and report which replicas did not reply.

@@ -32,7 +32,7 @@ impl Coordinator {
         if self.is_draining() {
             return Err(Rejection::Draining);
         }
-        let timeout = self.check(cx, header, request)?;
+        let timeout = self.check_request(cx, header, request)?;
         Ok(RequestContext {
             reply_to,
             began: cx.now,
@@ -48,7 +48,7 @@ impl Coordinator {
     }
 
     /// Checks names, sizes and limits of a request. Returns its timeout.
-    pub(crate) fn check(
+    pub(crate) fn check_request(
         &self,
         cx: &NodeContext,
         header: &Header,
@@ -76,7 +76,7 @@ impl Coordinator {
             _ => {}
         }
         check_reserved_buckets(header, request)?;
-        let timeout = timeout(header, limits)?;
+        let timeout = request_timeout(header, limits)?;
         let is_system_read = !request.is_write() && request.buckets().any(is_system_bucket);
         let is_overloaded = if is_system_read {
             self.requests.len() >= limits.requests_max + RESERVED_REQUESTS
@@ -237,7 +237,7 @@ pub(crate) fn check_write(write: &Write, limits: &Limits) -> Result<(), Rejectio
         check_names(&key.bucket, &key.key)?;
         check_action(&key.action, limits).map_err(|rejection| match count {
             1 => rejection,
-            _ => rejection.of_key(&key.bucket, &key.key),
+            _ => rejection.with_key_prefix(&key.bucket, &key.key),
         })?;
     }
     // All changes must fit into one inter-node message.
@@ -377,7 +377,7 @@ fn check_value(value: &Value, limits: &Limits) -> Result<(), Rejection> {
 }
 
 /// Returns the timeout requested in the header, or the default. Rejects one above the limit.
-pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Rejection> {
+pub(crate) fn request_timeout(header: &Header, limits: &Limits) -> Result<Duration, Rejection> {
     match header.timeout_ms {
         0 => Ok(limits.timeout),
         ms => {

@@ -19,13 +19,13 @@ pub(crate) enum Stage {
     Forwarding,
     /// A write waits until its rows are in memory (`context::parked`).
     Prefetch,
-    /// An exclusive write waits for this ownership (`ownership`).
+    /// An exclusive write waits until this node is the write owner (`ownership`).
     Ownership(OwnershipId),
     /// An exclusive request waits for the end of another client's reservation (`reservations`).
     Reservation,
 }
 
-/// A request that waits in a stage.
+/// A validated request that waits in a [`Stage`] before its coordination starts.
 pub(crate) struct WaitingRequest {
     pub(crate) stage: Stage,
     pub(crate) header: Header,
@@ -34,7 +34,7 @@ pub(crate) struct WaitingRequest {
 
 impl WaitingRequest {
     /// Builds the response for a request that times out while waiting.
-    pub(crate) fn timeout() -> Response {
+    pub(crate) fn timeout_response() -> Response {
         Response::QuorumTimeout(QuorumTimeout {
             needed: 1,
             responded: 0,
@@ -49,7 +49,7 @@ impl WaitingRequest {
 impl Coordinator {
     /// Queues a request in a stage, and returns the id for [`Coordinator::resume`]. The id is
     /// stable across stages, so it reflects arrival order.
-    pub(crate) fn wait(
+    pub(crate) fn wait_in_stage(
         &mut self,
         cx: &mut NodeContext,
         mut request_cx: RequestContext,
@@ -68,7 +68,7 @@ impl Coordinator {
     }
 
     /// The deadline of an in-flight request.
-    pub(crate) fn deadline_of(&self, id: RequestId) -> Option<Time> {
+    pub(crate) fn request_deadline(&self, id: RequestId) -> Option<Time> {
         self.requests
             .get(&id)
             .map(|state| state.request_cx.deadline)

@@ -75,7 +75,12 @@ impl Worker for ExpiredDataGc {
             return;
         }
         let buckets = &cx.buckets;
-        let confirms_expiry = |bucket| buckets.rules_of(bucket).properties().confirms_expiry;
+        let confirms_expiry = |bucket| {
+            buckets
+                .generation_rules(bucket)
+                .properties()
+                .confirms_expiry
+        };
         let Ok(batch) = cx.replica.scan_expired_values(vnode, from, confirms_expiry) else {
             return self.next_vnode(cx, Some(vnode));
         };
@@ -88,10 +93,10 @@ impl Worker for ExpiredDataGc {
         self.left_bytes += bytes;
         self.due = cx.charge_bytes(WorkClass::Expiry, bytes + visited * KEY_BYTES);
         if large.is_empty() {
-            return self.advance(cx, vnode, next);
+            return self.continue_pass(cx, vnode, next);
         }
         let Some(awaited) = reachable_majority(cx, vnode) else {
-            return self.advance(cx, vnode, next);
+            return self.continue_pass(cx, vnode, next);
         };
         for node in &awaited {
             let keys = large.iter().map(|(entry, _)| entry.clone()).collect();
@@ -147,11 +152,11 @@ impl ExpiredDataGc {
             }
             _ => {
                 cx.forget_requests(&RequestPurpose::ExpiredData);
-                return self.advance(cx, round.vnode, round.next);
+                return self.continue_pass(cx, round.vnode, round.next);
             }
         };
         for ((entry, _), confirmed) in round.keys.iter_mut().zip(dot_sets) {
-            // A value is confirmed as a whole, or not at all.
+            // A key remains in the round only if the replica confirmed all its dots.
             if confirmed != entry.dots {
                 entry.dots = Bytes::new();
             }
@@ -171,11 +176,11 @@ impl ExpiredDataGc {
                 cx.emit(Event::ExpiredDataDeleted);
             }
         }
-        self.advance(cx, round.vnode, round.next);
+        self.continue_pass(cx, round.vnode, round.next);
     }
 
     /// Continues a pass after a round. If `next` is `None`, the vnode is finished.
-    fn advance(&mut self, cx: &NodeContext, vnode: VnodeId, next: Option<Vec<u8>>) {
+    fn continue_pass(&mut self, cx: &NodeContext, vnode: VnodeId, next: Option<Vec<u8>>) {
         if next.is_some() && !unreachable_replicas(cx, vnode).is_empty() {
             self.position = Some((vnode, next));
             return;

@@ -98,13 +98,13 @@ impl Pruner {
         key: &Bytes,
         record: &Record,
     ) {
-        let rules = cx.buckets.rules_of(bucket);
+        let rules = cx.buckets.generation_rules(bucket);
         let now_ms = cx.replica.wall_clock().now_ms;
-        let is_skipped = !rules.properties().is_pruned()
+        let is_skipped = !rules.properties().needs_pruning()
             || now_ms == 0
             || self.found.len() >= FOUND_MAX
             || cx.primaries(vnode).first() != Some(&cx.config.me);
-        if !is_skipped && !rules.dispensable(record, now_ms).is_empty() {
+        if !is_skipped && !rules.pruning_delta(record, now_ms).is_empty() {
             self.found.insert((vnode, bucket, key.clone()));
         }
     }
@@ -144,11 +144,11 @@ impl Pruner {
             return;
         };
         let (vnode, bucket, key) = owned_key;
-        let rules = cx.buckets.rules_of(*bucket);
+        let rules = cx.buckets.generation_rules(*bucket);
         let Ok(record) = cx.replica.load_record(*vnode, *bucket, key) else {
             return;
         };
-        let removal = rules.dispensable(&record, cx.replica.wall_clock().now_ms);
+        let removal = rules.pruning_delta(&record, cx.replica.wall_clock().now_ms);
         if record.digest() != digest || removal.is_empty() || !cx.is_replica(*vnode) {
             return;
         }

@@ -55,7 +55,7 @@ impl Worker for Sweeper {
             self.next = Some(cx.now);
             return;
         }
-        let mut has_more = cx.replica.sweep(limits.slice_units);
+        let mut has_more = cx.replica.sweep_expired_values(limits.slice_units);
         if !buckets.is_empty() {
             has_more |= cx.replica.measure_expired(kept_ms, &buckets);
         }

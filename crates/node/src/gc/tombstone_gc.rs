@@ -81,8 +81,8 @@ struct GcPass {
     /// Each replica, with the id of its latest start. A replica that has restarted since may have
     /// lost what it confirmed.
     starts: Vec<(NodeId, u128)>,
-    /// The random prefix of every mark. It changes when the replicas change or restart, which
-    /// invalidates all earlier marks.
+    /// The random prefix of every GC mark that this node writes to the vnode's tombstone index. It
+    /// changes when the replicas change or restart, which invalidates all earlier marks.
     epoch: [u8; 8],
 }
 
@@ -138,7 +138,8 @@ impl Worker for TombstoneGc {
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         let vnodes = cx.replica.vnodes_with_tombstones();
-        // A merge join, because a lookup for each of thousands of vnodes costs more than a round.
+        // Walk both sorted lists together (a merge join), because a lookup for each of thousands of
+        // vnodes would cost more than the GC round itself.
         let mut rest = vnodes.iter().peekable();
         let mut new = Vec::new();
         self.passes.retain(|vnode, _| {
@@ -211,7 +212,7 @@ impl TombstoneGc {
         let may_collect = cx.is_replica(vnode) && !cx.has_dead_replica(vnode);
         if !may_collect || !primaries.iter().all(|node| cx.is_up(*node)) {
             pass.due = now.after(TombstoneGc::interval(cx, vnode));
-            // Rows that are cached now will be evicted by then.
+            // Discard the prefetch, because its rows may be evicted before the round can begin.
             self.prefetch = Prefetch::default();
             return;
         }
@@ -223,7 +224,7 @@ impl TombstoneGc {
         }
         let starts: Vec<(NodeId, u128)> = primaries
             .iter()
-            .map(|node| (*node, cx.replica.run_id_of(*node)))
+            .map(|node| (*node, cx.replica.peer_run_id(*node)))
             .collect();
         if pass.starts != starts {
             pass.starts = starts;

@@ -1,4 +1,4 @@
-//! The acceptor of layout Paxos. `paxos` has the proposer.
+//! The acceptor in the Paxos vote on the next ring layout. The proposer is in `paxos`.
 //!
 //! An acceptor that may have forgotten a vote still responds, but as [`VoterState::Unrecovered`].
 //! It recovers by adopting the promises of all other nodes (see `context::lifecycle`).
@@ -23,7 +23,7 @@ fn voter_state(cx: &NodeContext) -> VoterState {
 impl Membership {
     /// This acceptor's state for the next layout.
     pub(crate) fn next_promise(&self, cx: &NodeContext) -> Option<&Promise> {
-        self.promised_for(cx.layouts.version() + 1)
+        self.promise_for_version(cx.layouts.version() + 1)
     }
 
     /// Merges another acceptor's state into this one, to recover forgotten votes.
@@ -58,7 +58,7 @@ impl Membership {
     }
 
     /// This node's promise for this layout version.
-    fn promised_for(&self, version: u64) -> Option<&Promise> {
+    fn promise_for_version(&self, version: u64) -> Option<&Promise> {
         self.promised.as_ref().filter(|p| p.version == version)
     }
 
@@ -71,7 +71,7 @@ impl Membership {
     }
 
     /// Handles a proposer's `Prepare`.
-    pub(crate) fn promise(
+    pub(crate) fn on_prepare(
         &mut self,
         cx: &mut NodeContext,
         version: u64,
@@ -80,7 +80,7 @@ impl Membership {
         if !self.is_acceptor_for(cx, version) || ballot.round > ROUND_MAX {
             return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
         }
-        let known = self.promised_for(version);
+        let known = self.promise_for_version(version);
         if let Some(known) = known.filter(|p| p.promised > ballot) {
             return LayoutReply::Rejected(known.promised);
         }
@@ -113,7 +113,10 @@ impl Membership {
         if !self.is_acceptor_for(cx, version) || !is_valid {
             return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
         }
-        if let Some(known) = self.promised_for(version).filter(|p| p.promised > ballot) {
+        if let Some(known) = self
+            .promise_for_version(version)
+            .filter(|p| p.promised > ballot)
+        {
             return LayoutReply::Rejected(known.promised);
         }
         // The promise contains the layout, so storing it requires the layout's feature level.

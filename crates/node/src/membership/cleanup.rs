@@ -1,5 +1,5 @@
 //! Cleanup after a rebalance, like `nodetool cleanup`: deletes the data of vnodes that this node no
-//! longer holds. It works in small slices, and resumes after a restart.
+//! longer holds. It deletes in small batches, and resumes after a restart.
 //!
 //! *Invariant:* if a new layout makes this node hold a vnode again, the node accepts that layout
 //! only after it has deleted the old data of the vnode. Otherwise the vnode's old vector clock
@@ -73,8 +73,8 @@ impl Membership {
         })
     }
 
-    /// Deletes the next slice of a vnode's data. Returns whether more remains.
-    pub(crate) fn cleanup_slice(
+    /// Deletes the next batch of a vnode's rows. Returns whether more remain.
+    pub(crate) fn delete_next_cleanup_batch(
         &mut self,
         cx: &mut NodeContext,
         job: &mut CleanupJob,
@@ -82,9 +82,10 @@ impl Membership {
     ) -> bool {
         let vnode = job.vnode;
         assert!(!cx.is_replica(vnode), "this node holds the vnode again");
-        let is_in_keyspace = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
-        // Recomputed per slice, because a vnode may be reassigned to this node during the expiry
-        // index scan.
+        let is_in_keyspace =
+            |bucket| cx.buckets.generation_keyspace(bucket) == Some(vnode.keyspace);
+        // Recomputed for every batch, because a vnode may be reassigned to this node during the
+        // expiry index scan.
         let slice = {
             let kept = LazyCell::new(|| &self.stored_vnodes(cx) - &self.cleanups);
             let is_removed = |other: VnodeId| !kept.contains(&other) && !cx.is_replica(other);

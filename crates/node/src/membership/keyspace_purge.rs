@@ -22,12 +22,12 @@ use crate::context::NodeContext;
 use crate::membership::Membership;
 use crate::replica::metadata::PurgeMarkerUpdate;
 
-/// The purge stage of a marked keyspace.
+/// The progress of erasing a keyspace that has left this node's region.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum KeyspacePurge {
     Cleanup,
     Handoff,
-    /// All deletes precede this commit.
+    /// The files are being compacted. All deletes of the keyspace's data precede this commit.
     Compaction(CommitSeq),
 }
 
@@ -95,7 +95,8 @@ impl Membership {
         cx: &mut NodeContext,
         has_misplaced_hints: bool,
     ) {
-        // The other components do not yet use the layouts that added a new marker.
+        // Wait until pending layouts are durable. They may have added a purge marker, but the other
+        // components do not use them yet.
         if self.has_layouts_awaiting_disk() {
             return;
         }

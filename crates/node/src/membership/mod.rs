@@ -78,11 +78,13 @@ pub(crate) struct Membership {
     /// Whether `awaiting_disk` contains a local update that must be announced to peers: this node's
     /// progress, or a throttle that it has set.
     has_own_update: bool,
-    /// The nodes that are fenced for the latest layout, as far as this node knows.
+    /// The nodes known to be fenced: they have the latest layout on disk, and reject writes that
+    /// reference only an older one.
     fenced: BTreeSet<NodeId>,
     /// The pending bucket table requests, and the recipient of each.
     table_requests: SmallMap<RequestId, NodeId>,
-    /// The nodes with which this node has compared bucket tables since they were fenced.
+    /// The nodes with which this node has compared bucket tables since they persisted the latest
+    /// layout.
     tables_compared: BTreeSet<NodeId>,
     /// Vnodes that this node no longer holds, and whose data it is still deleting.
     cleanups: BTreeSet<VnodeId>,
@@ -201,7 +203,8 @@ impl Membership {
         {
             return false;
         }
-        // A keyspace alteration may copy no data, so the rate limit alone would not pause it.
+        // A keyspace alteration may copy no data, so the bootstrap rate limit alone would not pause
+        // it.
         let is_alteration =
             cx.layouts.current().altered_keyspaces() != cx.layouts.newest().altered_keyspaces();
         if is_alteration && cx.layouts.throttle().is_paused() {

@@ -50,7 +50,7 @@ const CHANGES_MAX: usize = 4;
 /// absurdly high number would leave no room for later rounds.
 pub(super) const ROUND_MAX: u64 = 1 << 48;
 
-/// The state of one proposer.
+/// The state of one Paxos proposer in the vote on the next layout.
 #[derive(Debug)]
 pub(crate) struct Proposer {
     me: NodeId,
@@ -66,7 +66,7 @@ pub(crate) struct Proposer {
     /// have chosen a layout before it was lost, and a joining node may be the only one that knows
     /// it, so each witness must first confirm that it knows no later layout.
     witnesses: BTreeSet<NodeId>,
-    /// The witnesses that have sent this confirmation.
+    /// The witnesses that have confirmed that they know no later layout.
     witnesses_responded: BTreeSet<NodeId>,
     ballot: Ballot,
     rounds: u32,
@@ -89,8 +89,8 @@ pub(crate) struct Proposer {
     highest_accepted: Option<(Ballot, ProposedLayout)>,
     /// When the client's request times out.
     deadline: Time,
-    /// Whether the chosen layout is the wanted one, or `None` until a layout is chosen. The client
-    /// receives its response once this node uses the chosen layout.
+    /// Whether Paxos chose the layout that the client requested, or `None` until a layout is
+    /// chosen. The client receives its response once this node uses the chosen layout.
     chosen: Option<bool>,
 }
 
@@ -167,7 +167,7 @@ impl Proposer {
             || accepted.dead.is_superset(&self.wanted.dead)
     }
 
-    /// The acceptors and the proposer.
+    /// Returns the nodes that take part in the vote: the acceptors and the proposer.
     fn participants(&self) -> BTreeSet<NodeId> {
         self.acceptors.iter().copied().chain([self.me]).collect()
     }
@@ -427,7 +427,7 @@ impl Membership {
         let mut worst = PartitionLossCounts::default();
         for placement in cx.buckets.placements_in_use() {
             for layout in known.live_layouts() {
-                let losses = placement.losses(layout, &gone);
+                let losses = placement.count_partition_losses(layout, &gone);
                 worst.gone = worst.gone.max(losses.gone);
                 worst.uncertain = worst.uncertain.max(losses.uncertain);
             }
@@ -438,7 +438,7 @@ impl Membership {
         let buckets = cx.buckets.bucket_names_where(|placement| {
             known
                 .live_layouts()
-                .any(|layout| !placement.losses(layout, &gone).is_none())
+                .any(|layout| !placement.count_partition_losses(layout, &gone).is_none())
         });
         Err(Rejection::blocked(
             ChangeBlocker::DataLoss,
@@ -770,7 +770,7 @@ mod tests {
         let before = proposed(&[0, 1, 2, 3], &[]);
         assert!(usual.may_be_chosen(&before));
         assert!(!forced.may_be_chosen(&before));
-        // The proposal of another operator who declared the same nodes dead.
+        // A proposal from another operator who declared the same nodes dead must be adopted.
         assert!(forced.may_be_chosen(&proposed(&[0, 5], &[1, 2])));
     }
 }

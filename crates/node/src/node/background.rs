@@ -47,7 +47,7 @@ impl Node {
         all.map(|(class, due_at)| (class, due_at.max(cx.scheduler.ready_at(class))))
     }
 
-    /// Runs one step of one class, if any is due.
+    /// Runs one step of background work for the class that the scheduler selects, if any is due.
     pub(super) fn run_background_step(&mut self) {
         let now = self.cx.now;
         for waiter in self.cx.jobs.drop_expired(now) {

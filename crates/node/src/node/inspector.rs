@@ -78,7 +78,7 @@ impl Inspector<'_> {
     ///
     /// # Errors
     /// If the dot clock cannot be read.
-    pub fn clock_of(&self, bucket: &str, key: &str) -> Result<DotSet, StorageError> {
+    pub fn dot_clock_for_key(&self, bucket: &str, key: &str) -> Result<DotSet, StorageError> {
         self.cx.replica.clock(self.cx.target(bucket, key).vnode)
     }
 
@@ -90,8 +90,8 @@ impl Inspector<'_> {
 
     /// The highest commit number that this node remembers for another node.
     #[must_use]
-    pub fn commits_known_of(&self, node: NodeId) -> u64 {
-        self.cx.replica.commits_known_of(node)
+    pub fn highest_known_commit(&self, node: NodeId) -> u64 {
+        self.cx.replica.highest_known_commit(node)
     }
 
     /// Returns the dots that this node has seen for a key, in one generation of its bucket. The
@@ -109,7 +109,7 @@ impl Inspector<'_> {
         let mut seen = self.cx.replica.seen(vnode)?;
         let id = BucketId::new(bucket, generation);
         let replica = &self.cx.replica;
-        seen.join(&replica.residual_tombstones_of(vnode, id, key.as_bytes())?);
+        seen.join(&replica.key_residual_tombstones(vnode, id, key.as_bytes())?);
         Ok(seen)
     }
 
@@ -117,13 +117,13 @@ impl Inspector<'_> {
     #[must_use]
     pub fn stored(&self, bucket: &str, key: &str) -> Option<Bytes> {
         let generation = self.cx.buckets.entry(bucket).generation;
-        self.stored_in(bucket, generation, key)
+        self.stored_in_generation(bucket, generation, key)
     }
 
     /// Like [`Inspector::stored`], for a given bucket generation. It uses the bucket's current
     /// keyspace.
     #[must_use]
-    pub fn stored_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
+    pub fn stored_in_generation(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
         let id = BucketId::new(bucket, generation);
         let replica = &self.cx.replica;
@@ -131,8 +131,8 @@ impl Inspector<'_> {
         Some(stored.encode())
     }
 
-    /// The storage key, the encoded head and the record of each entry in the record cache. An entry
-    /// is outdated if its head differs from the stored one.
+    /// The storage key, the encoded head row and the record of each entry in the record cache. An
+    /// entry is outdated if its head differs from the stored one.
     pub fn cached_records(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &Record)> {
         self.cx.replica.cached_records()
     }

@@ -53,7 +53,7 @@ struct KeyspaceKeyCount {
 
 impl KeyspaceKeyCount {
     /// Extrapolates the key count from the Merkle trees that are loaded.
-    fn of(cx: &NodeContext, placement: &Placement) -> Self {
+    fn estimate(cx: &NodeContext, placement: &Placement) -> Self {
         let mut total = 0_u64;
         let mut loaded = 0_u64;
         let mut count = 0_u64;
@@ -83,7 +83,7 @@ impl KeyspaceSizeEstimator {
     fn estimate(&mut self, cx: &NodeContext) -> BTreeMap<KeyspaceId, u64> {
         let in_use = cx.buckets.placements_in_use();
         let keyspaces: BTreeMap<_, _> = in_use
-            .map(|p| (p.keyspace_id(), KeyspaceKeyCount::of(cx, p)))
+            .map(|p| (p.keyspace_id(), KeyspaceKeyCount::estimate(cx, p)))
             .collect();
         self.0
             .retain(|keyspace, _| keyspaces.contains_key(keyspace));

@@ -62,7 +62,7 @@ impl Node {
                     .reply_when_synced(waiter, LayoutReply::Summary(Box::new(named)));
             }
             LayoutRequest::Prepare(version, ballot) => {
-                let reply = self.membership.promise(&mut self.cx, version, ballot);
+                let reply = self.membership.on_prepare(&mut self.cx, version, ballot);
                 self.cx.reply_when_synced(waiter, reply);
             }
             LayoutRequest::Accept(ballot, proposed) => {
@@ -165,7 +165,7 @@ impl Node {
         self.anti_entropy
             .schedule_comparisons(&mut self.cx, |_, _| true);
         let buckets = &self.cx.buckets;
-        self.cx.jobs.retain_jobs_of(|vnode| {
+        self.cx.jobs.retain_jobs_for_vnodes(|vnode| {
             let placement = buckets.placement(vnode.keyspace);
             placement.is_some_and(|p| p.is_replica(vnode, me))
         });

@@ -239,7 +239,8 @@ impl Node {
                 self.pruner.on_prune_reply(&mut self.cx, key, from, reply)
             }
             RequestPurpose::Repair(id, vnode) => {
-                self.coordinator.on_repaired(&mut self.cx, id, vnode, reply)
+                self.coordinator
+                    .on_repair_result(&mut self.cx, id, vnode, reply)
             }
         }
     }
@@ -261,9 +262,10 @@ impl Node {
         self.cx.record_peer_clock(from, &report);
         if let Some(peer) = self.cx.peers.get_mut(&from) {
             let is_first = peer.secret.replace(report.secret).is_none();
-            // The sender ignored all reports while this node was not in its layouts.
+            // Send the peer a new report, because it ignored all reports while this node was not in
+            // its layouts.
             peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
-            let has_restarted = !is_first && self.cx.replica.run_id_of(from) != report.open;
+            let has_restarted = !is_first && self.cx.replica.peer_run_id(from) != report.open;
             peer.full = report
                 .full
                 .map(|(free, needed)| LowDiskSpace { free, needed });
@@ -277,7 +279,7 @@ impl Node {
             if (has_restarted || previous_disconnects != report.disconnects)
                 && self.cx.monitoring.is_idle(from)
             {
-                self.resynchronize(&[from]);
+                self.treat_as_reconnected(&[from]);
             }
         }
         if report.layouts != self.cx.layouts.digest() {
@@ -294,7 +296,7 @@ impl Node {
         let mut idle = self.cx.up_peers();
         idle.retain(|node| self.cx.monitoring.is_idle(*node));
         if self.cx.config.maintenance && !idle.is_empty() {
-            self.resynchronize(&idle);
+            self.treat_as_reconnected(&idle);
             self.commit_report_at = self.cx.now;
         }
     }
@@ -302,7 +304,7 @@ impl Node {
     /// Treats peers that may have accepted writes without this node as if they had just
     /// reconnected: discards the ownership permissions from them, and considers the local replicas
     /// behind until they have been compared (rule R17).
-    fn resynchronize(&mut self, nodes: &[NodeId]) {
+    fn treat_as_reconnected(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             self.coordinator
                 .ownerships
@@ -337,7 +339,9 @@ impl Node {
             }
             MaintenanceRequest::Handshake(request) => return self.on_handshake(waiter, &request),
             MaintenanceRequest::Repair(vnode) => {
-                return self.anti_entropy.on_demand(&mut self.cx, waiter, vnode);
+                return self
+                    .anti_entropy
+                    .on_repair_request(&mut self.cx, waiter, vnode);
             }
             MaintenanceRequest::Root(message) => {
                 let job = Job::Root(message);
@@ -356,7 +360,7 @@ impl Node {
             }
             MaintenanceRequest::Parts(message) => match RangeHashJob::new(&message) {
                 Ok(job) => {
-                    let class = WorkClass::of_exchange(message.is_routine);
+                    let class = WorkClass::for_exchange(message.is_routine);
                     return self.cx.add_maintenance_job(waiter, Job::Parts(class, job));
                 }
                 Err(rejection) => Err(rejection),
@@ -364,7 +368,7 @@ impl Node {
             MaintenanceRequest::Tombstones(message) => {
                 let from = message.from.map(|from| from.to_vec());
                 let replica = &mut self.cx.replica;
-                let found = replica.all_tombstones_of(message.vnode, from, TOMBSTONES_PER_PAGE);
+                let found = replica.scan_all_tombstones(message.vnode, from, TOMBSTONES_PER_PAGE);
                 found.map(|(tombstones, next)| {
                     MaintenanceReply::Tombstones(tombstones, next.map(Into::into))
                 })
@@ -374,7 +378,7 @@ impl Node {
                     Waiter::Peer(from, _) => self.cx.needs_for_bootstrap(from, message.vnode),
                     Waiter::Local(_) => false,
                 };
-                let class = WorkClass::of_exchange(message.is_routine);
+                let class = WorkClass::for_exchange(message.is_routine);
                 let job = Job::Reconcile(class, ReconcileJob::new(message, is_for_bootstrap));
                 return self.cx.add_maintenance_job(waiter, job);
             }

@@ -32,7 +32,7 @@ impl Node {
         if self.unsupported_feature_level.is_some() {
             return;
         }
-        let from = self.relay(from, &mut message);
+        let from = self.relay_write_if_requested(from, &mut message);
         match message {
             Message::Request(id, header, request) => {
                 self.begin_request(ReplyTo::Node(from, id), header, request);
@@ -59,7 +59,7 @@ impl Node {
             Message::Abandon(ids) => {
                 let ids: BTreeSet<_> = ids.into_iter().collect();
                 self.coordinator
-                    .abandon(&mut self.cx, |reply_to| match reply_to {
+                    .abandon_requests(&mut self.cx, |reply_to| match reply_to {
                         ReplyTo::Node(node, id) => node == from && ids.contains(&id),
                         ReplyTo::Client(_) | ReplyTo::Internal => false,
                     });
@@ -108,7 +108,7 @@ impl Node {
             return;
         }
         if let ReplicaRequest::Scan(scan) = &request {
-            let deadline = match validation::timeout(&header, &self.cx.config.limits) {
+            let deadline = match validation::request_timeout(&header, &self.cx.config.limits) {
                 Ok(timeout) => self.cx.now.after(timeout),
                 Err(rejection) => {
                     let rejected = Message::Reply(id, ReplicaReply::Rejected(rejection));
@@ -161,11 +161,11 @@ impl Node {
         // and repair, are also served in superseded generations.
         let is_awaited = || match waiter {
             Waiter::Peer(..) => header.timeout_ms > 0,
-            Waiter::Local(id) => self.coordinator.deadline_of(id).is_some(),
+            Waiter::Local(id) => self.coordinator.request_deadline(id).is_some(),
         };
         let buckets = &self.cx.buckets;
         let reject = |id, keyspace| {
-            let rejection = buckets.reject_stale(id, keyspace)?;
+            let rejection = buckets.stale_bucket_rejection(id, keyspace)?;
             (is_awaited() || buckets.is_generation_dropped(id, keyspace)).then_some(rejection)
         };
         let stale = match &request {
@@ -421,9 +421,9 @@ impl Node {
         }
         self.cx.count_health_votes();
         self.cx.compare_clocks();
-        self.cx.timeouts.forget(node);
-        self.cx.forget_jobs_of(node);
-        self.handoff.forget(&mut self.cx, node);
+        self.cx.timeouts.forget_peer(node);
+        self.cx.drop_jobs_from_peer(node);
+        self.handoff.restart_for_target(&mut self.cx, node);
         self.maintenance_peer_down(node);
         self.membership.on_node_lost(&mut self.cx, node);
         self.respond_to_ended_proposals();
@@ -433,7 +433,11 @@ impl Node {
     /// Forwards a write to the other replicas if this node is its relay. Returns the node that
     /// should get the reply to this message: the sender, or the coordinator if the sender only
     /// relayed the write.
-    pub(crate) fn relay(&mut self, from: NodeId, message: &mut Message) -> NodeId {
+    pub(crate) fn relay_write_if_requested(
+        &mut self,
+        from: NodeId,
+        message: &mut Message,
+    ) -> NodeId {
         let Message::Replica(id, header, ReplicaRequest::Merge(merge)) = message else {
             return from;
         };

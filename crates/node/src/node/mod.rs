@@ -11,7 +11,7 @@
 //! - `layouts` handles messages about layouts, and switches to new ones.
 //! - `lifecycle` handles the handshakes of nodes that have started empty or have lost state.
 //! - `background` runs the next step of background work, and `maintenance` handles its messages.
-//! - `slices` runs the next slice of a long job.
+//! - `slices` runs the next time slice of a long job.
 //! - `prefetch` suspends work until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
 //! - `keyspace_sizes` estimates the bytes of each keyspace.
@@ -221,7 +221,7 @@ impl Node {
             }
             Input::ClientsGone(gone) => {
                 self.coordinator
-                    .abandon(&mut self.cx, |reply_to| match reply_to {
+                    .abandon_requests(&mut self.cx, |reply_to| match reply_to {
                         ReplyTo::Client(caller) => gone.contains(&caller),
                         ReplyTo::Node(..) | ReplyTo::Internal => false,
                     });
@@ -235,7 +235,7 @@ impl Node {
                 }
             }
             Input::DiskFailed(reason) => {
-                for waiter in self.cx.replica.disk_failed(reason.clone()) {
+                for waiter in self.cx.replica.on_disk_failure(reason.clone()) {
                     let rejected = ReplicaReply::Rejected(Rejection::DiskFailed(reason.clone()));
                     self.cx.reply(waiter, rejected);
                 }
@@ -264,8 +264,8 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
                     peer.up_since = now;
-                    // Keep an idle peer's report: it may have arrived already, and is not repeated
-                    // soon.
+                    // Keep the state from an idle peer's commit report. The report may have arrived
+                    // before this input, and the peer will not repeat it soon.
                     if !self.cx.monitoring.is_idle(node) {
                         peer.full = None;
                     }
@@ -274,7 +274,7 @@ impl Node {
                     peer.stats.on_reconnect();
                     self.cx.count_health_votes();
                     self.cx.compare_clocks();
-                    self.handoff.forget(&mut self.cx, node);
+                    self.handoff.restart_for_target(&mut self.cx, node);
                     self.cx.request_bucket_table(node);
                     self.cx.send_handshakes();
                     self.coordinator.on_reconnect(&mut self.cx, node);
@@ -320,7 +320,8 @@ impl Node {
                 let was_outlier = self.cx.is_clock_outlier();
                 self.cx.compare_clocks();
                 if self.cx.is_clock_outlier() && !was_outlier && self.cx.check_clock().is_ok() {
-                    // The samples are outdated if a suspend has stopped the monotonic clock.
+                    // Request new clock samples, because the old ones are outdated if a suspend has
+                    // stopped the monotonic clock.
                     self.cx.report_commits(self.cx.up_peers());
                 }
                 self.cx.count_health_votes();
@@ -343,7 +344,7 @@ impl Node {
         self.process_local_messages();
         self.on_timers();
         // Background work runs only on `Input::Wake`. Otherwise a stream of inputs, or the disk
-        // progress caused by one slice, would start the next slice immediately.
+        // progress caused by one time slice, would start the next slice immediately.
         if is_wake {
             self.on_maintenance();
             self.run_background_step();

@@ -69,8 +69,8 @@ impl Node {
         let now = self.cx.now;
         let limits = &self.cx.config.limits;
         let request_deadline = match waiter {
-            Waiter::Local(id) => self.coordinator.deadline_of(id),
-            Waiter::Peer(..) => validation::timeout(header, limits)
+            Waiter::Local(id) => self.coordinator.request_deadline(id),
+            Waiter::Peer(..) => validation::request_timeout(header, limits)
                 .ok()
                 .map(|timeout| now.after(timeout)),
         };
@@ -88,7 +88,7 @@ impl Node {
     fn wait_condition(&self, request: &ReplicaRequest) -> Option<WaitCondition> {
         let replica = &self.cx.replica;
         match request {
-            ReplicaRequest::Read(read) => self.cx.wait_for_rows(
+            ReplicaRequest::Read(read) => self.cx.wait_condition_for_rows(
                 1,
                 || {
                     let key = KeyRef::new(read.vnode, read.bucket, &read.key);
@@ -104,7 +104,7 @@ impl Node {
                     }
                 },
             ),
-            ReplicaRequest::Merge(merge) => self.cx.wait_for_rows(
+            ReplicaRequest::Merge(merge) => self.cx.wait_condition_for_rows(
                 merge.changes.len(),
                 || replica.merge_prefetch_skip_rule(merge),
                 || {
@@ -122,7 +122,7 @@ impl Node {
                 let changes = message.chosen().iter().flat_map(|entry| &entry.changes);
                 let count = changes.clone().count();
                 let keys = changes.map(|change| (change.bucket, &change.key[..]));
-                self.cx.wait_for_rows(
+                self.cx.wait_condition_for_rows(
                     count,
                     || None,
                     || replica.rows_for_keys(message.vnode, keys),
@@ -130,13 +130,13 @@ impl Node {
             }
             ReplicaRequest::Maintenance(message) => self
                 .cx
-                .wait_for_background_rows(|| self.request_prefetch_targets(message)),
+                .background_wait_condition(|| self.request_prefetch_targets(message)),
             _ => None,
         }
     }
 
     /// Returns the rows that a maintenance request reads. Empty if the request runs as a job in
-    /// several slices.
+    /// several time slices.
     fn request_prefetch_targets(&self, request: &MaintenanceRequest) -> Vec<PrefetchTarget> {
         let replica = &self.cx.replica;
         match request {
@@ -167,7 +167,7 @@ impl Node {
         }
     }
 
-    /// The rows that the next slice of a job reads.
+    /// The rows that the next time slice of a job reads.
     pub(crate) fn job_prefetch_targets(&self, job: &mut Job) -> Vec<PrefetchTarget> {
         let cx = &self.cx;
         let replica = &self.cx.replica;

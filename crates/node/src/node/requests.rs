@@ -51,7 +51,7 @@ impl Node {
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),
             request => self
                 .coordinator
-                .accept(&mut self.cx, reply_to, header, request),
+                .accept_request(&mut self.cx, reply_to, header, request),
         };
         if let Err(rejection) = result {
             Coordinator::reject(&mut self.cx, reply_to, rejection);
@@ -173,7 +173,7 @@ impl Node {
 
     /// Handles all timers that are due.
     pub(crate) fn on_timers(&mut self) {
-        while let Some((id, timer)) = self.coordinator.next_timer(&mut self.cx) {
+        while let Some((id, timer)) = self.coordinator.pop_due_timer(&mut self.cx) {
             self.coordinator.on_timer(&mut self.cx, id, timer);
             if timer == Timer::Deadline
                 && let Some(timeout) = self.membership.on_proposal_timeout(id)

@@ -20,12 +20,12 @@ use crate::replica::recovery::rebuild::RebuildJob;
 /// compaction, and if they filled the whole backlog, the node would reject client writes.
 const DELETION_BACKLOG_SHARE: usize = 32;
 
-/// The maximum size of a slice that copies records while the node is serving requests, in work
+/// The maximum size of a time slice that copies records while the node is serving requests, in work
 /// units. A request passes through several event loops, and may wait for a slice in each.
 const BUSY_COPY_UNITS: usize = 128;
 
 impl Node {
-    /// Runs one slice of the next job of a class, if one is due.
+    /// Runs one time slice of the next job of a class, if one is due.
     pub(super) fn run_slice(&mut self, class: WorkClass) {
         let now = self.cx.now;
         let Some(mut queued) = self.cx.jobs.next_job(now, class) else {
@@ -56,18 +56,19 @@ impl Node {
                 queued.job,
                 Job::Stream(_) | Job::Reconcile(..) | Job::Merge(..)
             );
-        // A slice that has waited for the disk uses all its prefetched rows.
+        // After waiting for the disk, a job keeps its full work budget, so that it uses all its
+        // prefetched rows.
         if copies_records && self.cx.scheduler.is_busy(now) && !self.cx.replica.has_slow_reads() {
             units = units.min(BUSY_COPY_UNITS);
         }
         let reply = match &mut queued.job {
-            Job::Scan(scan) => scan.slice(&mut self.cx.replica, units),
+            Job::Scan(scan) => scan.run_next_slice(&mut self.cx.replica, units),
             Job::Root(message) => self.cx.replica.root_reply(message, units),
-            Job::Roots(roots) => roots.slice(now, &mut self.cx.replica, units),
+            Job::Roots(roots) => roots.run_next_slice(now, &mut self.cx.replica, units),
             Job::Stream(message) => {
                 Some(self.anti_entropy.read_stream_page(&self.cx, message, units))
             }
-            Job::Parts(_, parts) => parts.slice(&mut self.cx.replica, units),
+            Job::Parts(_, parts) => parts.run_next_slice(&mut self.cx.replica, units),
             Job::Reconcile(_, reconcile) => {
                 let is_late = queued.deadline <= now.after(RESPONSE_TIMEOUT / 2);
                 let reply = self.cx.reconcile_slice(reconcile, units, is_late);
@@ -93,7 +94,7 @@ impl Node {
             }
             Job::Scrub => {
                 let pruner = &mut self.pruner;
-                return self.scrub.slice(&mut self.cx, |cx, key, record| {
+                return self.scrub.run_next_slice(&mut self.cx, |cx, key, record| {
                     pruner.queue_if_prunable(cx, key.0, key.1, &key.2, record);
                 });
             }
@@ -123,7 +124,10 @@ impl Node {
                 return;
             }
             Job::Cleanup(job) => {
-                if self.membership.cleanup_slice(&mut self.cx, job, units) {
+                if self
+                    .membership
+                    .delete_next_cleanup_batch(&mut self.cx, job, units)
+                {
                     self.cx.jobs.queue.push_back(queued);
                 }
                 return;
@@ -132,7 +136,7 @@ impl Node {
                 if self.purge_slice(purge) {
                     self.cx.jobs.queue.push_back(queued);
                 } else {
-                    self.cx.jobs.next_bucket_purge();
+                    self.cx.jobs.start_next_bucket_purge();
                 }
                 return;
             }
@@ -151,7 +155,7 @@ impl Node {
     fn purge_slice(&mut self, job: &mut BucketPurgeJob) -> bool {
         let keyspaces = self.cx.keyspace_ids();
         let cx = &mut self.cx;
-        let progress = match job.slice(&mut cx.replica, &keyspaces, &cx.config.limits) {
+        let progress = match job.delete_next_slice(&mut cx.replica, &keyspaces, &cx.config.limits) {
             Ok(progress) => progress,
             Err(error) => {
                 log_failure!(cx, Cause::from(&error), "failed to purge dropped bucket");
@@ -179,13 +183,13 @@ impl Node {
             self.cx.replica.cancel_rebuild(vnode);
             return false;
         }
-        match job.read(&self.cx.replica, units) {
+        match job.scan_next_slice(&self.cx.replica, units) {
             Ok(true) => return true,
             Ok(false) => {}
             Err(error) => return self.cx.on_rebuild_error(vnode, &error),
         }
         self.cx.mark_incomplete(&[vnode]);
-        if let Err(error) = self.cx.replica.rebuild(vnode, &job.found) {
+        if let Err(error) = self.cx.replica.install_rebuilt_clock(vnode, &job.found) {
             return self.cx.on_rebuild_error(vnode, &error);
         }
         self.cx.emit(Event::LossDetected);

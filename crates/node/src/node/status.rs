@@ -21,7 +21,8 @@ use crate::cluster::layouts::check_successor;
 use crate::node::Node;
 use crate::permissions::Permission;
 
-/// Bounds the size of a status response.
+/// The maximum number of buckets with large counters that a status response lists, to bound its
+/// size.
 const LARGE_COUNTER_BUCKETS_MAX: usize = 16;
 
 impl Node {
@@ -271,7 +272,7 @@ impl Node {
         let (largest, average_bytes) = self.cx.replica.largest_partition()?;
         let group = largest.largest_group().and_then(|group| {
             Some(LargestGroupStats {
-                bucket: self.cx.buckets.name_of(group.bucket)?.to_owned(),
+                bucket: self.cx.buckets.bucket_name(group.bucket)?.to_owned(),
                 group: group.group.clone(),
                 bytes: group.bytes(),
             })
@@ -290,7 +291,7 @@ impl Node {
             .large_counters()
             .iter()
             .filter_map(|(id, keys)| {
-                let bucket = self.cx.buckets.name_of(id)?.to_owned();
+                let bucket = self.cx.buckets.bucket_name(id)?.to_owned();
                 Some(LargeCounterKeys { bucket, keys })
             })
             .take(LARGE_COUNTER_BUCKETS_MAX)
@@ -321,13 +322,13 @@ impl Node {
                     && self
                         .cx
                         .buckets
-                        .rules_of(**bucket)
+                        .generation_rules(**bucket)
                         .properties()
                         .expects_eviction
             })
             .max_by_key(|(_, keys)| **keys)?;
         Some(NonExpiringKeyStats {
-            bucket: self.cx.buckets.name_of(*bucket)?.to_owned(),
+            bucket: self.cx.buckets.bucket_name(*bucket)?.to_owned(),
             keys: keys.unsigned_abs(),
         })
     }
@@ -423,7 +424,10 @@ impl Node {
             Input::Request(_, header, request @ Request::Apply(apply))
             | Input::Message(_, Message::Request(_, header, request @ Request::Apply(apply))) => {
                 !self.coordinator.is_draining()
-                    && self.coordinator.check(&self.cx, header, request).is_ok()
+                    && self
+                        .coordinator
+                        .check_request(&self.cx, header, request)
+                        .is_ok()
                     && self.membership.check_apply(&self.cx, apply, 0).is_ok()
             }
             Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(message))) => {

@@ -177,7 +177,8 @@ impl RecordRepairer {
             .contains_key(&vnode.keyspace);
         let may_have_hints = |node: &NodeId| {
             placement.is_some_and(|p| {
-                (is_altered || p.stores_in(cx.region_of(*node))) && !p.is_replica(*vnode, *node)
+                (is_altered || p.may_store_in_region(cx.region_of(*node)))
+                    && !p.is_replica(*vnode, *node)
             })
         };
         let holders = cx.layouts.nodes().into_iter().filter(may_have_hints);
@@ -255,7 +256,9 @@ impl RecordRepairer {
         nodes: &BTreeSet<NodeId>,
     ) -> bool {
         let placement = cx.buckets.placement(vnode.keyspace);
-        placement.is_some_and(|placement| placement.covers(vnode.partition, cx.config.me, nodes))
+        placement.is_some_and(|placement| {
+            placement.covers_acknowledged_writes(vnode.partition, cx.config.me, nodes)
+        })
     }
 
     /// Handles a peer's reply about a corrupt key. `reply` is `None` if the request was rejected or

@@ -256,7 +256,10 @@ impl MissingValueChecker {
                 remote.merge(&record);
             }
         }
-        match cx.replica.restore(*vnode, *bucket, key, &remote, &alive) {
+        match cx
+            .replica
+            .restore_lost_values(*vnode, *bucket, key, &remote, &alive)
+        {
             Ok(true) => {
                 cx.emit(Event::ValueRestored);
                 log_warn!(

@@ -42,7 +42,7 @@ const RECORD_FACTOR: usize = 2;
 const LEAF_BYTES: usize = 64;
 /// The rate limit cost of a record lookup, in bytes: one disk block.
 const LOOKUP_BYTES: usize = 4096;
-/// The maximum number of Merkle leaves that one slice looks up. They are not prefetched.
+/// The maximum number of Merkle leaves that one time slice looks up. They are not prefetched.
 const LEAF_LOOKUPS_MAX: usize = 4;
 /// The retry delay while the scrub is blocked.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -64,13 +64,14 @@ pub(crate) struct Scrubber {
 struct ScrubPass {
     vnode: VnodeId,
     step: ScrubPhase,
-    /// When the next slice is due. `None` while it is in the job queue.
+    /// When the next time slice is due. `None` while it is in the job queue.
     slice_at: Option<Time>,
     /// The size of the records so far.
     size: PartitionSize,
     /// Whether some data was unreadable, in which case the scrub checks every leaf.
     has_gap: bool,
-    /// The ranges in which the sums differ.
+    /// The Merkle tree ranges in which the hashes of the records differ from those of the stored
+    /// leaves.
     differing: Vec<Range>,
 }
 
@@ -90,9 +91,9 @@ enum ScrubPhase {
     LostLeaves { from: Vec<u8> },
 }
 
-/// The result of a slice.
+/// The result of a time slice.
 enum ScrubStepResult {
-    /// The slice read this many bytes.
+    /// The time slice read this many bytes.
     Read(usize),
     /// The scrub is temporarily unable to proceed.
     Blocked,
@@ -107,7 +108,7 @@ impl Worker for Scrubber {
         }
     }
 
-    /// Starts scrubbing the next vnode, or queues the next slice.
+    /// Starts scrubbing the next vnode, or queues the next time slice.
     fn step(&mut self, cx: &mut NodeContext) {
         if self.in_progress.is_none() {
             self.begin_next_vnode(cx);
@@ -135,8 +136,8 @@ impl Scrubber {
             .now
             .after(Duration::from_micros(period_us / 2 + jitter_us));
         if is_first {
-            // Skip the first turn, because the node is busy after startup. Then begin at a random
-            // vnode, so that all vnodes are scrubbed even if the node restarts often.
+            // Do not scrub in the first period, because the node is busy after startup. Then begin
+            // at a random vnode, so that all vnodes are scrubbed even if the node restarts often.
             self.last = vnodes
                 .get(jitter_us as usize % vnodes.len().max(1))
                 .copied();
@@ -159,7 +160,7 @@ impl Scrubber {
         });
     }
 
-    /// Returns the rows that the next slice will read, if any.
+    /// Returns the rows that the next time slice will read, if any.
     pub(crate) fn prefetch_targets(&self, cx: &NodeContext) -> Option<PrefetchTarget> {
         if cx.jobs.is_purging() {
             return None;
@@ -175,15 +176,16 @@ impl Scrubber {
             ),
             ScrubPhase::Leaves => cx.replica.hash_prefetch_targets(vnode, units),
             ScrubPhase::Lookups { ranges, from } => {
-                let bounds = leaves::in_range(vnode, *ranges.last()?);
+                let bounds = leaves::range_bounds(vnode, *ranges.last()?);
                 leaves::targets_with_records(bounds.resumed_at(from.as_deref()), units)
             }
             ScrubPhase::LostLeaves { from } => prefetch::page(vnode, from, units / RECORD_FACTOR),
         })
     }
 
-    /// Runs one slice of the scrub. Calls `visit` for each record that it reads, in disk order.
-    pub(crate) fn slice(
+    /// Runs one time slice of the scrub. Calls `visit` for each record that it reads, in disk
+    /// order.
+    pub(crate) fn run_next_slice(
         &mut self,
         cx: &mut NodeContext,
         visit: impl FnMut(&mut NodeContext, &OwnedKey, &Record),
@@ -244,7 +246,7 @@ impl ScrubPass {
                     .mark_corrupt(vnode, bucket, &key, CorruptionKind::UnreadableRecord);
                 continue;
             };
-            let info = RecordIndexInfo::of(record);
+            let info = RecordIndexInfo::from_record(record);
             cx.replica
                 .large_counters_mut()
                 .update(vnode, bucket, &key, info.totals_bytes());
@@ -300,7 +302,7 @@ impl ScrubPass {
         let Some(range) = ranges.last().copied() else {
             return ScrubStepResult::Finished;
         };
-        let bounds = leaves::in_range(vnode, range).resumed_at(from.as_deref());
+        let bounds = leaves::range_bounds(vnode, range).resumed_at(from.as_deref());
         let mut units = cx.config.limits.slice_units.max(1);
         let page = cx.replica.leaf_page(&bounds, units.div_ceil(SEEK_UNITS));
         let mut bytes = 0;
@@ -339,7 +341,7 @@ impl ScrubPass {
         };
         let mut next = page.next;
         let is_suspect = |entry: &&KeyRecord| {
-            let position = Leaf::of(KeyRef::new(vnode, entry.bucket, &entry.key)).position;
+            let position = Leaf::for_key(KeyRef::new(vnode, entry.bucket, &entry.key)).position;
             Record::has_values(&entry.record)
                 && self.differing.iter().any(|range| range.contains(position))
         };
@@ -367,17 +369,17 @@ impl ScrubPass {
     }
 }
 
-/// Reads one slice of records, starting at the storage key `from`. Returns `None` if the disk is
-/// temporarily unreadable.
+/// Reads one time slice of records, starting at the storage key `from`. Returns `None` if the disk
+/// is temporarily unreadable.
 fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage> {
     let units = cx.config.limits.slice_units / RECORD_FACTOR;
-    let is_wanted = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
+    let is_wanted = |bucket| cx.buckets.generation_keyspace(bucket) == Some(vnode.keyspace);
     cx.replica
         .record_page(vnode.partition, from, units, is_wanted)
         .ok()
 }
 
-/// Compares the leaf in this row with its record. Returns the cost in units.
+/// Compares the Merkle leaf in this row with its record. Returns the cost in work units.
 ///
 /// # Errors
 /// Fails if the disk is temporarily unreadable.

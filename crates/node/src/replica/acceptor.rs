@@ -14,7 +14,7 @@ use crate::replica::write::merge::MergeSource;
 
 /// A log counts as stalled after this many calls to [`Replica::stalled_logs`] without a vote.
 const STALLED_AFTER_CHECKS: u32 = 5;
-/// The maximum backoff for a large log, in the same unit.
+/// The maximum number of such calls between two attempts to resume a large stalled log.
 const STALLED_AFTER_CHECKS_MAX: u32 = 120;
 
 /// A log above this size is *large*: an acceptor reports its size before sending it in a promise.
@@ -35,8 +35,9 @@ impl Acceptor {
         self.row.accepted.bytes() > SMALL_LOG_BYTES_MAX as usize
     }
 
-    /// Each attempt to resume a large log may transfer its records, so the backoff grows with the
-    /// log's age: each attempt happens at about four times the age of the previous one.
+    /// Whether to try to resume the log now. Each attempt to resume a large log may transfer its
+    /// records, so the backoff grows with the log's age: each attempt happens at about four times
+    /// the age of the previous one.
     fn is_stalled(&self) -> bool {
         let backoff = (self.checks_since_proposal / 4 * 3).min(STALLED_AFTER_CHECKS_MAX);
         self.checks_since_vote > STALLED_AFTER_CHECKS

@@ -40,12 +40,14 @@ pub(super) struct CommitTracker<W> {
     stamps: VecDeque<(DurableWatermark, Time)>,
     /// The last commits that the disk has written and synced.
     durable_up_to: DurableWatermark,
-    /// The requests to acknowledge when a commit is written or synced.
+    /// The requests to acknowledge once their commit is written.
     acks_when_written: VecDeque<(CommitSeq, W)>,
+    /// The requests to acknowledge once their commit is synced.
     acks_when_synced: VecDeque<(CommitSeq, W)>,
-    /// The rows of records and hints whose last commit is not written yet, with that commit. `rows`
-    /// lists the same rows in the order of their commits, once for each unwritten commit.
+    /// The rows of records and hints whose last commit is not written yet, with that commit.
     unwritten: BTreeMap<Bytes, CommitSeq>,
+    /// The rows of `unwritten` in commit order. A row appears once for each of its unwritten
+    /// commits.
     rows: VecDeque<(CommitSeq, Bytes)>,
     /// New bucket generations, each with the possibly unwritten commit that stored it.
     new_generations: SmallMap<BucketId, CommitSeq>,
@@ -59,7 +61,7 @@ pub(super) struct CommitTracker<W> {
     next_group_commit: Option<Time>,
     /// The commits that are not written yet, with their sizes in bytes.
     backlog: VecDeque<(CommitSeq, usize)>,
-    /// The sum of these sizes.
+    /// The total size of the commits in `backlog`, in bytes.
     backlog_bytes: usize,
     /// The backlog size at which writes are rejected, in bytes.
     backlog_bytes_max: usize,
@@ -91,7 +93,7 @@ impl<W> CommitTracker<W> {
     }
 
     /// The commit that a reply about a row has to wait for, if there is one.
-    pub(super) fn unwritten(&self, row: &[u8]) -> Option<CommitSeq> {
+    pub(super) fn last_unwritten_commit(&self, row: &[u8]) -> Option<CommitSeq> {
         self.unwritten.get(row).copied()
     }
 
@@ -185,7 +187,7 @@ impl<W> CommitTracker<W> {
     }
 }
 
-/// Commits.
+/// Methods that commit batches and request syncs.
 impl<W> Replica<W> {
     /// Commits data that belongs to no vnode.
     pub(super) fn commit(&mut self, batch: Batch) -> Result<(), Rejection> {
@@ -224,7 +226,7 @@ impl<W> Replica<W> {
 
     /// Requests a sync of everything that was committed so far. Pass the result to
     /// [`Replica::wait_for`] to learn when it is done.
-    pub(crate) fn sync(&mut self) -> Result<CommitBarrier, Rejection> {
+    pub(crate) fn start_sync(&mut self) -> Result<CommitBarrier, Rejection> {
         self.check_disk()?;
         self.request_sync();
         Ok(self.last_barrier(DurabilityLevel::Synced))
@@ -244,7 +246,7 @@ impl<W> Replica<W> {
     }
 }
 
-/// Disk progress.
+/// Methods that track the disk's progress.
 impl<W> Replica<W> {
     /// Why the disk has failed, if it has.
     pub(crate) fn disk_failure(&self) -> Option<&str> {
@@ -351,7 +353,7 @@ impl<W> Replica<W> {
 
     /// Records that the disk has failed. From now on, nothing is acknowledged. Returns all requests
     /// that waited for the disk.
-    pub(crate) fn disk_failed(&mut self, reason: String) -> Vec<W> {
+    pub(crate) fn on_disk_failure(&mut self, reason: String) -> Vec<W> {
         let commits = &mut self.commits;
         commits.disk_failure.get_or_insert(reason);
         commits.stamps.clear();
@@ -367,7 +369,7 @@ impl<W> Replica<W> {
     }
 }
 
-/// Replies that wait for the disk.
+/// Methods that defer replies until their commits are on disk.
 impl<W> Replica<W> {
     /// Defers an acknowledgement until `barrier` is reached, when [`Replica::advance`] releases it.
     /// If it is already reached, returns `waiter` and whether the commit is synced.
@@ -399,7 +401,7 @@ impl<W> Replica<W> {
         reply: ReplicaReply,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
-        let unwritten = self.commits.unwritten(row);
+        let unwritten = self.commits.last_unwritten_commit(row);
         let seq = unwritten.max(self.commits.generation_barrier(bucket));
         self.commits.reply_when_written(seq, reply, waiter)
     }

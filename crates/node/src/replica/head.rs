@@ -1,5 +1,5 @@
-//! The encoding of a *head*: the row that holds a large record's changes since its snapshot.
-//! `rows::snapshots` reads and writes both rows.
+//! The encoding of a large record's *head row*, which holds the record's changes since its
+//! snapshot. `rows::snapshots` reads and writes both rows.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Digest, Reader, Record, put_varint};
@@ -9,7 +9,8 @@ use quorate_storage::HEAD_FORMAT;
 /// only compares the two copies. The storage engine detects corruption within a row.
 pub(super) type Checksum = [u8; 16];
 
-/// A decoded head. It is stored as [`HEAD_FORMAT`] and these fields, with varints for the numbers.
+/// The decoded head row of a large record. It is stored as [`HEAD_FORMAT`] and these fields, with
+/// varints for the numbers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Head<'a> {
     pub(super) checksum: Checksum,

@@ -151,9 +151,10 @@ impl<W> Replica<W> {
             Err(rejection) => ReplicaReply::Rejected(rejection),
         };
         let key_ref = KeyRef::new(read.vnode, read.bucket, &read.key);
-        let unwritten = targets
-            .iter()
-            .filter_map(|target| self.commits.unwritten(&hints::row_of(*target, key_ref)));
+        let unwritten = targets.iter().filter_map(|target| {
+            self.commits
+                .last_unwritten_commit(&hints::storage_key(*target, key_ref))
+        });
         let seq = unwritten
             .max()
             .max(self.commits.generation_barrier(read.bucket));
@@ -170,7 +171,7 @@ impl<W> Replica<W> {
     ) -> Result<Record, Rejection> {
         let mut merged = Record::new();
         for target in targets {
-            let row = hints::row_of(*target, KeyRef::new(vnode, bucket, key));
+            let row = hints::storage_key(*target, KeyRef::new(vnode, bucket, key));
             if let Some(stored) = hints::get(self.storage(), &row)? {
                 merged.merge(&decode(&stored)?);
             }
@@ -179,7 +180,7 @@ impl<W> Replica<W> {
     }
 
     /// The next hints for `target`, and where to continue. See [`hints::page`].
-    pub(crate) fn hints_for(
+    pub(crate) fn next_hint_page(
         &self,
         target: NodeId,
         from: Option<&[u8]>,
@@ -256,7 +257,7 @@ impl<W> Replica<W> {
         let mut merged = Batch::new();
         let mut changed = Vec::new();
         for ((bucket, key), incoming) in changes {
-            let row = hints::row_of(target, KeyRef::new(vnode, bucket, key));
+            let row = hints::storage_key(target, KeyRef::new(vnode, bucket, key));
             match self.merge_into_hint(target, row, incoming, limit, &mut merged) {
                 Ok(None) => {}
                 Ok(Some(row)) => {

@@ -9,20 +9,21 @@ use std::ops::Range;
 use quorate_crdt::TOTALS_BYTES_MAX;
 use quorate_protocol::{BucketId, VnodeId};
 
-/// The reporting threshold. It leaves a map of 10,000 counters room for one more rolling restart.
+/// A key is reported once its counter totals have this many bytes. At this threshold, a map of
+/// 10,000 counters still has room for the actors that one more rolling restart adds.
 const TOTALS_BYTES_MIN: usize = TOTALS_BYTES_MAX / 4 * 3;
 
 const KEYS_PER_BUCKET_MAX: usize = 5;
 
-/// A sample of the affected keys per bucket.
+/// A per-bucket sample of the keys whose counter totals are near their size limit.
 #[derive(Debug, Default)]
 pub(crate) struct LargeCounters {
-    /// Each bucket has at least one key.
+    /// The keys of each bucket, with their vnodes. No bucket's map is empty.
     buckets: BTreeMap<BucketId, BTreeMap<Vec<u8>, VnodeId>>,
 }
 
 impl LargeCounters {
-    /// Records the current size of a key's totals.
+    /// Records the current size of a key's counter totals.
     pub(crate) fn update(&mut self, vnode: VnodeId, bucket: BucketId, key: &[u8], bytes: usize) {
         if bytes >= TOTALS_BYTES_MIN {
             let keys = self.buckets.entry(bucket).or_default();

@@ -32,7 +32,7 @@ pub(crate) struct LayoutHistoryUpdate {
     pub(crate) evicted_version: Option<u64>,
 }
 
-/// Layouts.
+/// Persistence of layouts.
 impl<W> Replica<W> {
     /// Stores new layouts with their keyspace purge markers, and requests a sync.
     pub(crate) fn store_layouts(
@@ -108,7 +108,7 @@ impl<W> Replica<W> {
     }
 }
 
-/// The bucket table.
+/// Persistence of the bucket table.
 impl<W> Replica<W> {
     /// Stores a bucket entry. With `dropped_before`, it also records a pending purge of all earlier
     /// generations.
@@ -131,7 +131,7 @@ impl<W> Replica<W> {
     }
 }
 
-/// Lifecycle and clock skew.
+/// Persistence of the lifecycle state and of clock skew.
 impl<W> Replica<W> {
     /// Stores the lifecycle state, and requests a sync. After a disk failure, the returned commit
     /// never becomes durable.

@@ -219,7 +219,7 @@ impl<W> Replica<W> {
         self.member_state
     }
 
-    /// Only `context::lifecycle` calls this.
+    /// Sets the state and role of this node. Only `context::lifecycle` calls this.
     pub(crate) fn set_member_state(&mut self, member_state: MemberState) {
         self.member_state = member_state;
     }

@@ -12,7 +12,7 @@ impl<W> Replica<W> {
     }
 
     /// Returns the prefetch targets for a request's rows. A record in the record cache needs only
-    /// its head.
+    /// its head row.
     pub(crate) fn request_targets(
         &self,
         rows: &[Row],

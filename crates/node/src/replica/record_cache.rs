@@ -1,9 +1,9 @@
 //! An LRU cache of decoded large records and their indexes (decision 63).
 //!
 //! *Invariant:* the cache never affects a response, a delta or a row. An entry is used in place of
-//! the stored record only if it has the same head, byte for byte. So bucket drops, layout changes
-//! and failed commits need no invalidation. A merge takes the entry out, and returns it only
-//! together with the head that it has written.
+//! the stored record only if it has the same head row, byte for byte. So bucket drops, layout
+//! changes and failed commits need no invalidation. A merge takes the entry out, and returns it
+//! only together with the head that it has written.
 //!
 //! A speculative read does not compare heads. The digests of its quorum validate the entry instead.
 //! Background work, including the scrub, reads the disk through [`Replica::load_record`].
@@ -28,9 +28,10 @@ const PAYLOAD_OVERHEAD_BYTES: usize = 48;
 /// A record that was loaded for a request.
 #[derive(Debug)]
 pub(crate) struct LoadedRecord {
-    /// Shared with the result of a write only until its coordinator has sent the delta.
+    /// The decoded record. The result of a write shares it only until the coordinator has sent the
+    /// delta.
     pub(super) record: Arc<Record>,
-    /// Set if the record has a head and none of its values lacks data. Only such records are
+    /// Set if the record has a head row and none of its values lacks data. Only such records are
     /// cached.
     pub(super) large: Option<Box<LargeRecordState>>,
 }
@@ -213,7 +214,7 @@ impl<W> Replica<W> {
         Ok(record)
     }
 
-    /// Returns the record for a row that was just read, from the cache if its head matches.
+    /// Returns the record for a row that was just read, from the cache if its head row matches.
     pub(super) fn take_or_decode(
         &mut self,
         row: &[u8],

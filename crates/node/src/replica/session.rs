@@ -118,7 +118,7 @@ pub(crate) fn invalid_session_rejection(error: DecodeError) -> Rejection {
 
 impl Session {
     /// The session of a client that has seen this record at the time `now_ms`, and nothing else.
-    fn of(rules: &'static dyn ValueSemantics, record: &Record, now_ms: u64) -> Self {
+    fn from_record(rules: &'static dyn ValueSemantics, record: &Record, now_ms: u64) -> Self {
         let (replaces, latest) = if rules.properties().has_siblings {
             // A put must not replace an expired value, because another region may have extended it.
             let mut visible = record.clone();
@@ -399,7 +399,7 @@ impl Session {
             is_truncated: self.is_truncated,
             needs_primary: self.needs_primary,
             hint_holders: self.hint_holders.clone(),
-            ..Session::of(rules, record, now_ms)
+            ..Session::from_record(rules, record, now_ms)
         };
         let mut absent = self.shown.clone();
         absent.subtract(&session.shown);
@@ -418,7 +418,7 @@ impl Session {
         record: &Record,
         now_ms: u64,
     ) -> Session {
-        let session = Session::of(rules, record, now_ms);
+        let session = Session::from_record(rules, record, now_ms);
         Session {
             removed: DotSet::new(),
             needs_primary: true,
@@ -435,7 +435,7 @@ impl Session {
         record: &Record,
     ) -> Session {
         let mut session = self.clone();
-        session.join(Session::of(rules, record, 0));
+        session.join(Session::from_record(rules, record, 0));
         session
     }
 

@@ -1,5 +1,5 @@
-//! The cost model for work on records, in abstract units. Long-running work is split into slices of
-//! bounded cost.
+//! The cost model for work on records, in abstract *work units*. Long-running work is split into
+//! time slices of bounded cost.
 
 use quorate_causal::Record;
 use quorate_crdt::Limits;
@@ -7,26 +7,27 @@ use quorate_protocol::{LIST_VALUE_BYTES_MAX, Rejection, ReplicaReply};
 
 use crate::replica::head::Head;
 
-/// The cost of a seek, in units. One unit is the cost of reading one record.
+/// The cost of a seek, in work units. One work unit is the cost of reading one record.
 pub(crate) const SEEK_UNITS: usize = 8;
 
-/// The cost of deleting a row, in the same units. Deleting 512 rows at once blocked a node for 2 to
-/// 7 ms.
+/// The cost of deleting a row, in work units. Deletes cost more than reads: in measurements,
+/// deleting 512 rows at once blocked a node for 2 to 7 ms.
 pub(crate) const REMOVAL_UNITS: usize = 8;
 
-/// The number of bytes for which a record costs one more unit. A slice of 512 units reads 2 MiB of
-/// records, or one larger record.
+/// The number of bytes for which a record costs one more work unit. A time slice of 512 units reads
+/// 2 MiB of records, or one larger record.
 pub(crate) const UNIT_BYTES: usize = 4096;
 
-/// The number of items or tombstone intervals for which a record costs one more unit. A set of
-/// short elements takes much more time than a plain value of the same size.
+/// The number of items or tombstone intervals for which a record costs one more work unit. Items
+/// count separately, because a set of short elements takes much more time than a plain value of the
+/// same size.
 const UNIT_ITEMS: usize = 4;
 
-/// The maximum number of items that a multi-key request handles in one step. An item takes about a
-/// microsecond, and the limit equals three sets of the maximum size.
+/// The maximum number of CRDT items that a multi-key request processes without yielding. An item
+/// takes about a microsecond, and the limit equals three sets of the maximum size.
 pub(crate) const STEP_ITEMS_MAX: usize = 30_000;
 
-/// The cost of reading a record, in units, from its encoded form or its head.
+/// The cost of reading a record, in work units, from its encoded form or its head row.
 pub(crate) fn cost(record: &[u8]) -> usize {
     if let Some(head) = Head::decode(record) {
         return 1 + (record.len() + head.snapshot_bytes) / UNIT_BYTES + head.entries / UNIT_ITEMS;
@@ -77,7 +78,8 @@ impl BatchSize {
     pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Rejection> {
         self.keys += 1;
         self.bytes += value_bytes(record);
-        // The totals of old actors must not make one key exceed the limit of the whole batch.
+        // Cap the count, so that the counter totals of old actors cannot make one key exceed the
+        // limit of the whole batch.
         self.items += record.live().len().min(Limits::default().items_max);
         let limit = if self.keys == 1 {
             return Ok(());

@@ -39,7 +39,7 @@ struct Outcome {
 
 impl Model {
     fn flow(&self, client: usize) -> Flow {
-        Flow::of(&client, self.prefers_backpressure)
+        Flow::for_client(&client, self.prefers_backpressure)
     }
 
     fn full_flows(&self) -> Vec<Flow> {
@@ -57,7 +57,8 @@ impl Model {
             let now = Time(self.now_ms * 1_000);
             for (client, rate) in rates.into_iter().enumerate() {
                 let demand =
-                    RequestCost::of(self.flow(client), &Header::default(), &request).unwrap();
+                    RequestCost::for_request(self.flow(client), &Header::default(), &request)
+                        .unwrap();
                 let room = self.outstanding_max.unwrap_or(u64::MAX) - self.outstanding[client];
                 for _ in 0..room.min(ms * rate / 1_000 - (ms - 1) * rate / 1_000) {
                     self.admission.push(now, demand, (client, ms));
@@ -192,7 +193,8 @@ fn small_requests_do_not_wait_behind_the_large_batches_of_their_flow() {
     let small = MS / 100;
     for (writes, cost, count) in [(33, large, 10), (1, small, 100)] {
         let request = batch(&vec![put(KEY, "v"); writes]);
-        let demand = RequestCost::of(Flow::default(), &Header::default(), &request).unwrap();
+        let demand =
+            RequestCost::for_request(Flow::default(), &Header::default(), &request).unwrap();
         (0..count).for_each(|_| admission.push(now, demand, cost));
     }
     let mut costs: Vec<Duration> = Vec::new();
@@ -270,7 +272,8 @@ fn the_status_is_exempt_but_a_client_cannot_exempt_its_writes() {
         is_admin: true,
         ..Header::default()
     };
-    let is_exempt = |request| RequestCost::of(Flow::default(), &header, &request).is_none();
+    let is_exempt =
+        |request| RequestCost::for_request(Flow::default(), &header, &request).is_none();
     assert!(is_exempt(Request::Status));
     assert!(!is_exempt(put(KEY, "v").with(Options {
         reservation: Some(1),

@@ -20,7 +20,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
     c.store(0, put(KEY, "v").with(w(3)));
     let live = c.first_dot(0, KEY);
     c.corrupt_clock(2);
-    assert!(c.nodes[2].inspect().clock_of(BUCKET, KEY).is_err());
+    assert!(c.nodes[2].inspect().dot_clock_for_key(BUCKET, KEY).is_err());
 
     c.reconnect(2);
     c.run_without(2 * SECOND, is_exchange);
@@ -63,7 +63,7 @@ fn a_vnode_without_a_clock_accepts_no_writes() {
         c.settle();
         let response = c.response_to(read);
         assert!(!matches!(response, Some(Response::Keys(_))), "{response:?}");
-        assert!(c.nodes[2].inspect().clock_of(BUCKET, KEY).is_err());
+        assert!(c.nodes[2].inspect().dot_clock_for_key(BUCKET, KEY).is_err());
         c.restart(2, usize::MAX);
     }
     c.reconnect(2);

@@ -223,7 +223,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
     ] {
         let rejection = c.rejected(asked, layout_of(version, nodes, &dead));
         assert!(
-            rejection.is_impossible() || rejection.is_conflict(),
+            rejection.is_invalid_argument() || rejection.is_conflict(),
             "{rejection:?}"
         );
         assert_contains(&rejection, reason);

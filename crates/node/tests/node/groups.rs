@@ -189,7 +189,7 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
     let clock = |c: &Cluster| {
         c.nodes[at]
             .inspect()
-            .clock_of(BUCKET, "ada/1")
+            .dot_clock_for_key(BUCKET, "ada/1")
             .expect("a clock")
     };
     for condition in [Condition::Absent, Condition::Dots(vec!["x".to_owned()])] {

@@ -106,7 +106,7 @@ fn every_node_detects_that_a_disk_with_a_retired_layout_is_outdated() {
     assert!(
         c.nodes[1..]
             .iter()
-            .all(|node| node.inspect().commits_known_of(NodeId(0)) > old)
+            .all(|node| node.inspect().highest_known_commit(NodeId(0)) > old)
     );
 }
 

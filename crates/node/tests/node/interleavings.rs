@@ -292,7 +292,10 @@ impl World {
             let (_, key) = request.target().expect("a key");
             let opened = match response {
                 Response::Explained(explained) => {
-                    assert!(request.explains(), "the client asked for no explanation");
+                    assert!(
+                        request.wants_explanation(),
+                        "the client asked for no explanation"
+                    );
                     explained.response().expect("it can be opened")
                 }
                 other => other.clone(),
@@ -302,7 +305,7 @@ impl World {
                 let value = payload(std::str::from_utf8(&value.data).expect("text"));
                 self.rejected.insert((key.to_owned(), value));
             }
-            if let Ok(reply) = response.clone().of_key()
+            if let Ok(reply) = response.clone().into_key_response()
                 && !reply.context().is_empty()
             {
                 let known = self.contexts.entry(key.to_owned()).or_default();
@@ -364,7 +367,7 @@ fn value_put(request: &Request) -> Option<&Value> {
 /// Asserts that an acknowledged put is on the disks of as many replicas as its client asked for.
 fn copies(c: &Cluster, os: bool, request: &Request, response: &Response) {
     let (Some(_), Ok(KeyResponse::Written { context })) =
-        (value_put(request), response.clone().of_key())
+        (value_put(request), response.clone().into_key_response())
     else {
         return;
     };

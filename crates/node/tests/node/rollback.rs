@@ -613,5 +613,8 @@ fn nothing_is_restored_into_an_old_generation() {
     c.run_without(2 * SECOND, has_dot_statuses);
     c.run_for(2 * SECOND);
     assert_eq!(c.event_count(2, "ValueRestored"), 0);
-    assert_eq!(c.nodes[2].inspect().stored_in(BUCKET, 0, KEY), None);
+    assert_eq!(
+        c.nodes[2].inspect().stored_in_generation(BUCKET, 0, KEY),
+        None
+    );
 }

@@ -147,7 +147,10 @@ fn a_redis_command_without_an_effect_does_not_replicate_the_string() {
         let caller = c.submit(0, run(KEY, line));
         c.settle_without(has_string);
         assert_eq!(c.in_flight(has_string), 0, "{line}");
-        assert!(c.response(caller).clone().of_key().is_ok(), "{line}");
+        assert!(
+            c.response(caller).clone().into_key_response().is_ok(),
+            "{line}"
+        );
     }
 }
 

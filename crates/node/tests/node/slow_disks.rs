@@ -67,7 +67,7 @@ fn a_rejected_write_leaves_no_trace() {
     fill_backlog(&mut c);
     let state = |c: &Cluster| {
         let pending = c.disks[SLOW].pending();
-        let clock = c.nodes[SLOW].inspect().clock_of(BUCKET, "k");
+        let clock = c.nodes[SLOW].inspect().dot_clock_for_key(BUCKET, "k");
         (clock, c.record(SLOW, "k"), pending.last)
     };
     let before = state(&c);

@@ -180,7 +180,7 @@ fn a_restored_replica_sends_no_tombstone_of_an_unconfirmed_value() {
     assert!(c.record(at, KEY).tombstones().contains(foreign_dot(1)));
     call_during_recovery(&mut c, at, true, expire(ExpirySpec::Ms(ms(HOUR))));
     let other = c.record((at + 1) % 3, KEY);
-    assert!(other.ends().any(|(_, end)| end.is_some()));
+    assert!(other.live_with_deadlines().any(|(_, end)| end.is_some()));
     assert!(other.find(foreign_dot(2)).is_some() || !other.tombstones().contains(foreign_dot(1)));
 }
 

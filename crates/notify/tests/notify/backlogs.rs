@@ -27,7 +27,7 @@ impl Node {
     }
 
     fn responses(&mut self) -> Vec<(&'static str, Response)> {
-        self.backlogs.responses(self.now, 1, |_| 0)
+        self.backlogs.take_responses(self.now, 1, |_| 0)
     }
 
     fn wait(&mut self, seconds: u64) -> Vec<(&'static str, Response)> {
@@ -283,7 +283,7 @@ fn changes_are_recorded_only_while_there_is_a_listener() {
         "earlier changes are unknown"
     );
     assert_eq!(listened(&mut node), Some(1));
-    node.backlogs.changed(node.now, "a", "k".to_owned());
+    node.backlogs.record_change(node.now, "a", "k".to_owned());
     let notifications = listener.poll(&mut node);
     assert_eq!(
         (texts(&notifications), notifications.gaps.len()),
@@ -345,12 +345,12 @@ fn a_credential_gets_a_share_of_backlogs_polls_and_listeners() {
             }
             let poll = NotifyAction::LongPoll(poll);
             node.backlogs
-                .submit_as(node.now, Some(credential), "", poll)
+                .submit_with_credential(node.now, Some(credential), "", poll)
         };
         let first = (0..20_000).find(|number| is_rejected(&mut node, "greedy", *number));
         assert_eq!(first, Some(share));
         node.backlogs
-            .submit_as(node.now, Some("shop"), "", append("shop", 1));
+            .submit_with_credential(node.now, Some("shop"), "", append("shop", 1));
         assert_eq!(
             node.responses()
                 .iter()
@@ -379,7 +379,7 @@ fn many_small_backlogs_of_one_credential_do_not_evict_those_of_another() {
     for number in 0..200 {
         let action = append(&number.to_string(), MEMORY / 64);
         node.backlogs
-            .submit_as(node.now, Some("greedy"), "", action);
+            .submit_with_credential(node.now, Some("greedy"), "", action);
     }
     node.responses();
     assert_eq!(texts(&listener.poll(&mut node)).len(), 1);

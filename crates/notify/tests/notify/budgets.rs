@@ -114,7 +114,7 @@ async fn many_tasks_with_one_throttle_get_one_time_slice_in_each_round() {
         let throttle = Arc::clone(&throttle);
         let done = Arc::clone(&done);
         tokio::spawn(async move {
-            throttle.admit(VALUE_BYTES).await;
+            throttle.acquire_time_slice(VALUE_BYTES).await;
             done.fetch_add(1, Ordering::Relaxed);
         });
     }

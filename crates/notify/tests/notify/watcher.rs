@@ -296,13 +296,13 @@ fn failed_requests_are_repeated_with_pauses() {
     assert!(watched.events_within(160_000).is_empty());
     assert!(watched.store.requests < 220, "{}", watched.store.requests);
     assert_eq!(
-        watched.watcher.current_at(Some(watched.now)),
+        watched.watcher.synced_until(Some(watched.now)),
         Some(Duration::ZERO)
     );
     watched.store.is_down = false;
     assert_eq!(watched.events_within(1_600), ["k=2"]);
     assert_eq!(
-        watched.watcher.current_at(Some(watched.now)),
+        watched.watcher.synced_until(Some(watched.now)),
         Some(watched.now)
     );
 }
@@ -313,11 +313,11 @@ fn notifications_do_not_make_a_watcher_current_after_a_gap() {
     watched.run(10_000).unwrap();
     watched.watcher.on_gap(watched.now);
     assert_eq!(
-        watched.watcher.current_at(Some(watched.now)),
+        watched.watcher.synced_until(Some(watched.now)),
         Some(Duration::ZERO)
     );
     watched.run(0).unwrap();
-    assert_eq!(watched.watcher.current_at(None), Some(watched.now));
+    assert_eq!(watched.watcher.synced_until(None), Some(watched.now));
 }
 
 #[test]

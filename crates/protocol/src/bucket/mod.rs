@@ -157,11 +157,11 @@ impl std::fmt::Display for BucketKind {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Properties {
-    /// The data type of its values. Fixed at creation.
+    /// The data type of the bucket's values. Fixed at creation.
     pub kind: BucketKind,
-    /// The initial `n` of its [`Keyspace`]. Fixed at creation.
+    /// The initial replication factor of the bucket's [`Keyspace`]. Fixed at creation.
     pub n: Option<u8>,
-    /// The initial regions of its [`Keyspace`]. Fixed at creation.
+    /// The initial regions of the bucket's [`Keyspace`]. Fixed at creation.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
     /// The number of replicas that must respond to a read.
@@ -188,9 +188,10 @@ pub struct Properties {
     pub group_by: Option<String>,
     /// The consistency model. Fixed at creation.
     pub consistency: Consistency,
-    /// The name of its [`Keyspace`], if the client specified one. Fixed at creation.
+    /// The name of the bucket's [`Keyspace`], if the client specified one. Fixed at creation.
     pub keyspace_name: Option<String>,
-    /// The salt of its [`Keyspace`]. Fixed at creation.
+    /// The salt that distinguishes the bucket's [`Keyspace`] from altered keyspaces with the same
+    /// initial properties. Fixed at creation.
     pub keyspace_salt: u16,
 }
 
@@ -224,8 +225,9 @@ impl Properties {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketEntry {
-    /// The generation, starting at 0. A drop increases it, and a creation may do so too. The
-    /// greater generation wins a merge. It is part of every record's key (rule R11).
+    /// The bucket's generation, starting at 0. Dropping the bucket increases it, and creating the
+    /// bucket may do so too. The greater generation wins a merge. It is part of every record's key
+    /// (rule R11).
     pub generation: u32,
     /// The number of changes to this generation, starting with the bucket's creation or first
     /// write. 0 for the initial entry of a generation.
@@ -283,7 +285,7 @@ impl BucketEntry {
     /// As [`Keyspace::new`].
     pub fn keyspace(&self, default_n: u8) -> Result<Keyspace, LayoutError> {
         match &self.properties {
-            _ if self.name == CLUSTER_BUCKET => Keyspace::of_cluster(default_n),
+            _ if self.name == CLUSTER_BUCKET => Keyspace::system_keyspace(default_n),
             Some(properties) => properties.keyspace(default_n),
             None => Keyspace::new(default_n, None),
         }
@@ -314,11 +316,11 @@ impl BucketEntry {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct PropertyChanges {
-    /// The data type of its values. For an existing bucket, it must be the current one.
+    /// The data type of the bucket's values. It cannot be changed for an existing bucket.
     pub kind: Option<BucketKind>,
-    /// The replication factor per region. For an existing bucket, it must be the current one.
+    /// The replication factor per region. For an existing bucket, it must match the current value.
     pub n: Option<u8>,
-    /// The regions that have replicas. For an existing bucket, they must be the current ones.
+    /// The regions that have replicas. For an existing bucket, they must match the current regions.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
     /// The new default read quorum.
@@ -340,13 +342,13 @@ pub struct PropertyChanges {
     pub sloppy: Option<bool>,
     /// Whether conditional writes are serialized per region instead of cluster-wide.
     pub local_conditions: Option<bool>,
-    /// The key group separator. Empty for a bucket without groups. For an
-    /// existing bucket, it must be the current one.
+    /// The key group separator. Empty for a bucket without groups. It cannot be changed for an
+    /// existing bucket.
     pub group_by: Option<String>,
-    /// The consistency model. For an existing bucket, it must be the current one.
+    /// The consistency model. It cannot be changed for an existing bucket.
     pub consistency: Option<Consistency>,
-    /// The keyspace name. The first bucket that uses a name creates that keyspace. For an existing
-    /// bucket, it must be the current one.
+    /// The keyspace name. The first bucket that uses a name creates that keyspace. An existing
+    /// bucket cannot move to another keyspace.
     pub keyspace: Option<String>,
     /// Whether an update may be acknowledged while regions are unreachable, at the risk that a
     /// concurrent change in those regions undoes it. This request option is not stored, and applies
@@ -498,7 +500,8 @@ impl BucketDescription {
             properties.push(("ttl", format_ttl(ttl)));
         }
         if self.has_siblings() {
-            // The cluster's default may exceed the maximum for a bucket.
+            // Clamp the value, because the cluster's default may exceed the highest `max_siblings`
+            // that a bucket may set.
             let max_siblings = self.max_siblings.min(SIBLINGS_SETTING_MAX);
             properties.push(("max_siblings", max_siblings.to_string()));
         }
@@ -658,15 +661,16 @@ pub struct BucketRequest {
 pub struct BucketDescription {
     /// The bucket name.
     pub name: String,
-    /// The generation, starting at 0. A drop increases it, and a creation may do so too.
+    /// The bucket's generation, starting at 0. Dropping the bucket increases it, and creating the
+    /// bucket may do so too.
     pub generation: u32,
     /// The number of changes to this generation, including its first use.
     pub version: u64,
-    /// Whether a client created it explicitly. If not, it has the default properties, except for
-    /// the kind of a Redis database.
+    /// Whether a client created the bucket explicitly. If not, the bucket has the default
+    /// properties, except for the kind of a Redis database.
     pub created: bool,
-    /// The name of its [`BucketKind`]. This is a string so that clients can describe buckets of
-    /// kinds that later versions add.
+    /// The name of the bucket's [`BucketKind`]. This is a string so that clients can describe
+    /// buckets of kinds that later versions add.
     pub kind: String,
     /// The replication factor per region.
     pub n: u8,

@@ -19,7 +19,7 @@ const PREFIX: &str = "quorate.superseded.";
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct SupersededGenerations {
-    /// All generations before this one are dropped.
+    /// All generations of the bucket below this number have been dropped.
     pub dropped_before: u32,
     /// The generations that were created or written to, ascending, with their properties.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -50,7 +50,7 @@ impl SupersededGenerations {
 }
 
 impl BucketEntry {
-    /// All generations before this one are dropped.
+    /// Returns the generation number below which all generations of the bucket have been dropped.
     #[must_use]
     pub fn dropped_before(&self) -> u32 {
         let superseded = self.superseded.as_ref();
@@ -123,13 +123,13 @@ impl BucketEntry {
     }
 
     fn fixed_properties(&self) -> Option<Properties> {
-        self.properties.as_ref().map(Properties::fixed)
+        self.properties.as_ref().map(Properties::only_fixed)
     }
 }
 
 impl Properties {
     /// Only the properties that are fixed within a generation.
-    fn fixed(&self) -> Properties {
+    fn only_fixed(&self) -> Properties {
         Properties {
             kind: self.kind,
             n: self.n,

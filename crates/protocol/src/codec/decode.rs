@@ -7,13 +7,15 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, IntoDeserialize
 /// Caps the preallocated capacity of a list, because its encoded length is untrusted.
 const RESERVED_ELEMENTS_MAX: usize = 1024;
 
-/// Replaces an unexpected string in error messages. Quoting it could take six times its size.
+/// A placeholder for an unexpected string in error messages. Quoting the string itself could take
+/// six times its size.
 const A_TEXT: de::Unexpected<'_> = de::Unexpected::Other("a string");
 
 type Name = &'static str;
 type Names = &'static [Name];
 
-/// Wraps a deserializer, and each visitor, accessor or seed that leads to a nested value.
+/// Wraps a serde deserializer, and each visitor, accessor or `DeserializeSeed` that leads to a
+/// nested value.
 pub(super) struct Adapter<T>(pub(super) T);
 
 /// Wraps the visitor of a struct, and the accessor of its fields.

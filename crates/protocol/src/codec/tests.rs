@@ -145,7 +145,8 @@ fn a_deeply_nested_unknown_field_is_rejected() {
     assert!(from_bytes::<OldSchema>(&nested(100_000)).is_err());
 }
 
-/// Such a list would count as one value, however long it is.
+/// A byte string that is decoded as a list would bypass the limit on values per request, because it
+/// counts as one value however long it is.
 #[test]
 fn a_byte_string_is_not_a_list() {
     let bytes = to_bytes(&Bytes::from_static(&[1, 2, 3]));
@@ -154,7 +155,7 @@ fn a_byte_string_is_not_a_list() {
     assert!(from_bytes::<OldVariant>(&variant).is_err());
 }
 
-/// Quoting would expand each of these bytes to a six-byte escape.
+/// Quoting the string in the error message would expand each of its bytes to a six-byte escape.
 #[test]
 fn an_unexpected_text_is_not_quoted() {
     let text = to_bytes(&"\x7f".repeat(1_000));

@@ -19,7 +19,7 @@ pub(crate) const ROWS: &[Command] = &[
     row("hmget",        -3, ReadsNamed, OneKey(hmget)),
     row("hexists",       3, ReadsNamed, OneKey(hexists)),
     row("hstrlen",       3, ReadsNamed, OneKey(hstrlen)),
-    row("hlen",          2, Reads,      OneKey(|d, _, _| Ok(Reply::count(fields_of(d)?.len())))),
+    row("hlen",          2, Reads,      OneKey(|d, _, _| Ok(Reply::count(as_hash(d)?.len())))),
     row("hgetall",       2, Reads,      OneKey(hgetall)),
     row("hkeys",         2, Reads,      OneKey(hkeys)),
     row("hvals",         2, Reads,      OneKey(hvals)),
@@ -34,7 +34,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// Returns the hash's fields, or an empty map if the key does not exist.
-fn fields_of(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
+fn as_hash(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
     static NONE: BTreeMap<Bytes, Bytes> = BTreeMap::new();
     match &buffer.value {
         None => Ok(&NONE),
@@ -44,8 +44,11 @@ fn fields_of(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
 }
 
 /// Stores field values, unless the hash would exceed its limits. Returns the number of new fields.
-fn store(buffer: &mut ValueBuffer, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
-    let existing = fields_of(buffer)?;
+fn store_fields(
+    buffer: &mut ValueBuffer,
+    texts: &BTreeMap<&Bytes, &Bytes>,
+) -> Result<usize, Error> {
+    let existing = as_hash(buffer)?;
     let mut added = 0;
     let mut bytes = buffer.bytes;
     for (name, text) in texts {
@@ -75,7 +78,7 @@ fn assign(buffer: &mut ValueBuffer, arguments: &Arguments<'_>) -> Result<usize, 
     };
     // If a field is repeated, its last value wins.
     let texts = pairs.iter().map(|[name, text]| (name, text)).collect();
-    let added = store(buffer, &texts)?;
+    let added = store_fields(buffer, &texts)?;
     for name in texts.keys() {
         buffer
             .changes
@@ -89,7 +92,7 @@ fn hget(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    Reply::part(fields_of(buffer)?.get(arguments.bytes()?), budget)
+    Reply::part(as_hash(buffer)?.get(arguments.bytes()?), budget)
 }
 
 fn hmget(
@@ -97,7 +100,7 @@ fn hmget(
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let fields = fields_of(buffer)?;
+    let fields = as_hash(buffer)?;
     let texts = arguments
         .rest()
         .iter()
@@ -111,7 +114,7 @@ fn hexists(
     _: &mut Budget,
 ) -> Result<Reply, Error> {
     let name = arguments.bytes()?;
-    Ok(Reply::flag(fields_of(buffer)?.contains_key(name)))
+    Ok(Reply::flag(as_hash(buffer)?.contains_key(name)))
 }
 
 fn hstrlen(
@@ -119,7 +122,7 @@ fn hstrlen(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let text = fields_of(buffer)?.get(arguments.bytes()?);
+    let text = as_hash(buffer)?.get(arguments.bytes()?);
     Ok(Reply::count(text.map_or(0, Bytes::len)))
 }
 
@@ -128,16 +131,16 @@ fn hgetall(
     _: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let parts = fields_of(buffer)?.iter().flat_map(<[&Bytes; 2]>::from);
+    let parts = as_hash(buffer)?.iter().flat_map(<[&Bytes; 2]>::from);
     Reply::parts(parts, budget).map(Reply::Map)
 }
 
 fn hkeys(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    Reply::parts(fields_of(buffer)?.keys(), budget).map(Reply::Array)
+    Reply::parts(as_hash(buffer)?.keys(), budget).map(Reply::Array)
 }
 
 fn hvals(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    Reply::parts(fields_of(buffer)?.values(), budget).map(Reply::Array)
+    Reply::parts(as_hash(buffer)?.values(), budget).map(Reply::Array)
 }
 
 fn hscan(
@@ -146,12 +149,7 @@ fn hscan(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     arguments.cursor()?;
-    scan(
-        arguments,
-        fields_of(buffer)?.iter(),
-        Some(bulk_reply),
-        budget,
-    )
+    scan(arguments, as_hash(buffer)?.iter(), Some(bulk_reply), budget)
 }
 
 fn hrandfield(
@@ -160,7 +158,7 @@ fn hrandfield(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let sample = SampleOptions::new(arguments, "withvalues")?;
-    sample.reply(fields_of(buffer)?.iter(), bulk_reply, budget)
+    sample.reply(as_hash(buffer)?.iter(), bulk_reply, budget)
 }
 
 fn bulk_reply(text: &Bytes) -> Reply {
@@ -172,7 +170,7 @@ fn hsetnx(
     arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    if fields_of(buffer)?.contains_key(arguments.clone().bytes()?) {
+    if as_hash(buffer)?.contains_key(arguments.clone().bytes()?) {
         Ok(Reply::Int(0))
     } else {
         assign(buffer, &arguments).map(Reply::count)
@@ -186,13 +184,13 @@ fn hincrby(
 ) -> Result<Reply, Error> {
     let name = arguments.bytes()?;
     let by = arguments.integer()?;
-    let text = fields_of(buffer)?.get(name);
+    let text = as_hash(buffer)?.get(name);
     let before = text
         .map_or(Some(0), |text| number(text))
         .ok_or(Error::invalid("hash value is not an integer"))?;
     let sum = before.checked_add(by).ok_or(Error::OVERFLOW)?;
     buffer.check_totals()?;
-    store(buffer, &BTreeMap::from([(name, &sum.to_string().into())]))?;
+    store_fields(buffer, &BTreeMap::from([(name, &sum.to_string().into())]))?;
     buffer
         .changes
         .record_field_change(name, FieldChange::Added(by.into()));
@@ -207,13 +205,13 @@ fn hincrbyfloat(
     let name = arguments.bytes()?;
     let by = Decimal::parse(arguments.bytes()?)
         .map_err(|error| reword_error(error, &Decimal::INFINITE, "value is NaN or Infinity"))?;
-    let text = fields_of(buffer)?.get(name);
+    let text = as_hash(buffer)?.get(name);
     let before = text
         .map_or(Ok(Decimal(0)), |text| Decimal::parse(text))
         .map_err(|error| reword_error(error, &Error::NOT_FLOAT, "hash value is not a float"))?;
     let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
     buffer.check_totals()?;
-    store(buffer, &BTreeMap::from([(name, &sum)]))?;
+    store_fields(buffer, &BTreeMap::from([(name, &sum)]))?;
     buffer
         .changes
         .record_field_change(name, FieldChange::Added(by));
@@ -234,7 +232,7 @@ fn hdel(
     arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let before = fields_of(buffer)?.len();
+    let before = as_hash(buffer)?.len();
     if let Some(RedisValue::Hash(fields)) = &mut buffer.value {
         for name in arguments.rest() {
             if let Some(text) = fields.remove(name) {

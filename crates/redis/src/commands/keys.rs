@@ -34,10 +34,12 @@ pub(crate) const ROWS: &[Command] = &[
     row("flushall",    -1, Removes,    Frontend(FrontendCommand::FlushAll)),
 ];
 
-/// Replaces a whole value. It is not in the command table, so clients and scripts cannot call it.
+/// The internal command that replaces a whole value. It is not in the command table, so clients and
+/// scripts cannot call it.
 pub(crate) static RESTORE: Command = row("restore", -3, Replaces(|_| true), OneKey(restore));
 
-/// Continues the restore of a collection that does not fit into one request. It is internal too.
+/// The internal command that continues the restore of a collection that does not fit into one
+/// request.
 pub(crate) static RESTORE_MORE: Command = row("restoremore", 3, Adds, OneKey(restore_more));
 
 /// The two internal commands behind `WATCH`. The replica evaluates them, because they need the
@@ -74,8 +76,8 @@ impl ExpiryFormat {
         if self.is_relative { buffer.now_ms } else { 0 }
     }
 
-    /// Takes an expiry time of at least `min` units from the arguments. Returns it in milliseconds
-    /// since the Unix epoch.
+    /// Takes an expiry time from the arguments, which must be at least `min` in this format's time
+    /// unit. Returns it in milliseconds since the Unix epoch.
     pub(crate) fn parse_argument(
         self,
         buffer: &ValueBuffer,
@@ -114,7 +116,7 @@ fn ttl(buffer: &ValueBuffer, time: ExpiryFormat) -> Result<Reply, Error> {
         (_, None) => -1,
         (_, Some(end_ms)) => {
             let ms = end_ms.saturating_sub(time.start_ms(buffer));
-            // Round to the nearest unit, as Redis does.
+            // Round to the nearest second or millisecond, as Redis does.
             let units = (i128::from(ms) + i128::from(time.unit_ms / 2)) / i128::from(time.unit_ms);
             i64::try_from(units).unwrap_or(i64::MAX)
         }
@@ -138,7 +140,7 @@ fn expire(
             Some("gt") => gt = true,
             Some("lt") => lt = true,
             _ => {
-                let message = format!("Unsupported option {}", crate::shown(argument));
+                let message = format!("Unsupported option {}", crate::argument_excerpt(argument));
                 return Err(Error::Invalid(message.into()));
             }
         }

@@ -13,7 +13,7 @@ use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, ValueBuffer};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
-    row("llen",    2, Reads,   OneKey(|d, _, _| Ok(Reply::count(elements_of(d)?.len())))),
+    row("llen",    2, Reads,   OneKey(|d, _, _| Ok(Reply::count(as_list(d)?.len())))),
     row("lindex",  3, Reads,   OneKey(lindex)),
     row("lrange",  4, Reads,   OneKey(lrange)),
     row("lpos",   -3, Reads,   OneKey(lpos)),
@@ -63,7 +63,7 @@ impl ListEnd {
 }
 
 /// Returns the list's elements, or an empty list if the key does not exist.
-fn elements_of(buffer: &ValueBuffer) -> Result<&VecDeque<Bytes>, Error> {
+fn as_list(buffer: &ValueBuffer) -> Result<&VecDeque<Bytes>, Error> {
     static NONE: VecDeque<Bytes> = VecDeque::new();
     match &buffer.value {
         None => Ok(&NONE),
@@ -106,7 +106,7 @@ fn lindex(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let elements = elements_of(buffer)?;
+    let elements = as_list(buffer)?;
     if elements.is_empty() {
         return Ok(Reply::Nil);
     }
@@ -121,7 +121,7 @@ fn lrange(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let indexes = IndexRange::take(&mut arguments)?;
-    let elements = elements_of(buffer)?;
+    let elements = as_list(buffer)?;
     Reply::parts(elements.range(indexes.resolve(elements.len())), budget).map(Reply::Array)
 }
 
@@ -148,7 +148,7 @@ fn lpos(
             ));
         }
     }
-    let elements = elements_of(buffer)?;
+    let elements = as_list(buffer)?;
     buffer.charge_linear_scan(budget)?;
     let compared = ListEnd::from_sign(rank)
         .indexes(elements.len())
@@ -171,7 +171,7 @@ fn unlimited_if_zero(count: usize) -> usize {
 }
 
 fn push(buffer: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
-    let len = elements_of(buffer)?.len() + new.len();
+    let len = as_list(buffer)?.len() + new.len();
     let size = buffer.bytes + new.iter().map(Bytes::len).sum::<usize>();
     buffer.check_list_growth(len, size)?;
     buffer.get_or_insert(RedisValue::List(VecDeque::new()));
@@ -202,7 +202,7 @@ fn pop(
         return Err(Error::wrong_arity(arguments.name()));
     }
     let count = arguments.pop_count()?;
-    let elements = elements_of(buffer)?;
+    let elements = as_list(buffer)?;
     let taken = count.unwrap_or(1).min(elements.len());
     let mut popped = end
         .indexes(elements.len())
@@ -223,7 +223,7 @@ fn ltrim(
     _: &mut Budget,
 ) -> Result<Reply, Error> {
     let indexes = IndexRange::take(&mut arguments)?;
-    let len = elements_of(buffer)?.len();
+    let len = as_list(buffer)?.len();
     let kept = indexes.resolve(len);
     remove_from_end(buffer, Left, kept.start);
     remove_from_end(buffer, Right, len - kept.end);
@@ -237,7 +237,7 @@ fn lrem(
 ) -> Result<Reply, Error> {
     let count = arguments.signed_count()?;
     let unwanted = arguments.bytes()?;
-    let elements = elements_of(buffer)?;
+    let elements = as_list(buffer)?;
     buffer.charge_linear_scan(budget)?;
     let found = ListEnd::from_sign(count)
         .indexes(elements.len())

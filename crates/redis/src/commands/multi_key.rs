@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::sets::elements_of;
+use super::sets::as_set;
 use crate::Effect::{Adds, Reads};
 use crate::ExecutionMode::MultiKey;
 use crate::KeyScope::{AnyHashTags, OneHashTag, PairsOfOneHashTag};
@@ -34,7 +34,7 @@ fn rename(buffers: &[&ValueBuffer], keys: &[Bytes], _: &mut Budget) -> Result<Ou
     }
     // Check the limits here, because the restore at the destination accepts oversized values.
     buffers[0].check_deferred_limits()?;
-    let copy = KeyCommand::restore_until(value, buffers[0].expires_ms());
+    let copy = KeyCommand::restore_with_expiry(value, buffers[0].expires_ms());
     Ok((Reply::ok(), vec![(1, copy), (0, command("DEL"))]))
 }
 
@@ -60,7 +60,7 @@ fn sets<'a>(buffers: &[&'a ValueBuffer], budget: &mut Budget) -> Result<Box<Sets
             let steps =
                 buffer.items() * Budget::STEPS_PER_ITEM + buffer.bytes() / Budget::BYTES_PER_STEP;
             budget.spend_steps(Budget::STEPS_PER_ITEM + steps)?;
-            elements_of(buffer)
+            as_set(buffer)
         })
         .collect()
 }

@@ -6,7 +6,7 @@ use crate::{Arguments, Budget, Error, Reply};
 
 /// Samples up to `count` distinct items. If `count` is negative, samples that many with
 /// replacement.
-pub(super) fn choose<T: Copy>(
+pub(super) fn sample_items<T: Copy>(
     parts: impl ExactSizeIterator<Item = T>,
     count: i64,
     mut seed: u64,
@@ -51,7 +51,7 @@ impl SampleOptions {
     /// Parses the arguments. `option` is the name of the flag that also requests values or scores.
     pub(super) fn new(mut arguments: Arguments<'_>, option: &str) -> Result<SampleOptions, Error> {
         let count = arguments.optional(Arguments::signed_count)?;
-        let has_values = arguments.last_option(option)?;
+        let has_values = arguments.take_trailing_flag(option)?;
         if has_values && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
             return Err(Error::invalid("value is out of range"));
         }
@@ -69,7 +69,7 @@ impl SampleOptions {
         reply_of: impl Fn(V) -> Reply,
         budget: &mut Budget,
     ) -> Result<Reply, Error> {
-        let chosen = choose(parts, self.count.unwrap_or(1), self.seed, budget)?;
+        let chosen = sample_items(parts, self.count.unwrap_or(1), self.seed, budget)?;
         match self.count {
             None => Reply::part(chosen.first().map(|(name, _)| *name), budget),
             Some(_) => Reply::from_entries(chosen, self.has_values.then_some(reply_of), budget),

@@ -3,7 +3,7 @@
 use crate::ExecutionMode::{Frontend, Keyless};
 use crate::FrontendCommand as P;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Effect, Error, Pattern, Reply, shown};
+use crate::{Arguments, Budget, Command, Effect, Error, Pattern, Reply, argument_excerpt};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -158,7 +158,7 @@ fn command(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, E
             let rows = arguments
                 .rest()
                 .iter()
-                .map(|name| Command::named(name))
+                .map(|name| Command::find_by_name(name))
                 .map(|row| row.map_or(Ok(Reply::Nil), |row| describe(row, budget)));
             rows.collect()
         }
@@ -173,7 +173,10 @@ fn command(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, E
 fn function(mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     match arguments.bytes()? {
         subcommand if subcommand.eq_ignore_ascii_case(b"flush") => Ok(Reply::ok()),
-        subcommand => Err(Error::unknown_subcommand("FUNCTION", &shown(subcommand))),
+        subcommand => Err(Error::unknown_subcommand(
+            "FUNCTION",
+            &argument_excerpt(subcommand),
+        )),
     }
 }
 

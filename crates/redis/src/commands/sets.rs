@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::random::{SampleOptions, choose};
+use super::random::{SampleOptions, sample_items};
 use super::scan::scan;
 use crate::Effect::{Adds, Reads, ReadsNamed, Removes};
 use crate::ExecutionMode::OneKey;
@@ -15,7 +15,7 @@ use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, ValueBuffer};
 pub(crate) const ROWS: &[Command] = &[
     row("sismember",    3, ReadsNamed, OneKey(sismember)),
     row("smismember",  -3, ReadsNamed, OneKey(smismember)),
-    row("scard",        2, Reads,      OneKey(|d, _, _| Ok(Reply::count(elements_of(d)?.len())))),
+    row("scard",        2, Reads,      OneKey(|d, _, _| Ok(Reply::count(as_set(d)?.len())))),
     row("smembers",     2, Reads,      OneKey(smembers)),
     row("sscan",       -3, Reads,      OneKey(sscan)),
     row("srandmember", -2, Reads,      OneKey(srandmember)).random(),
@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// Returns the set's elements, or an empty set if the key does not exist.
-pub(super) fn elements_of(buffer: &ValueBuffer) -> Result<&BTreeSet<Bytes>, Error> {
+pub(super) fn as_set(buffer: &ValueBuffer) -> Result<&BTreeSet<Bytes>, Error> {
     static NONE: BTreeSet<Bytes> = BTreeSet::new();
     match &buffer.value {
         None => Ok(&NONE),
@@ -39,9 +39,7 @@ fn sismember(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    Ok(Reply::flag(
-        elements_of(buffer)?.contains(arguments.bytes()?),
-    ))
+    Ok(Reply::flag(as_set(buffer)?.contains(arguments.bytes()?)))
 }
 
 fn smismember(
@@ -49,7 +47,7 @@ fn smismember(
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let elements = elements_of(buffer)?;
+    let elements = as_set(buffer)?;
     let requested = arguments.rest().iter();
     budget.spend_bytes(requested.len() * Reply::BYTES)?;
     let flags = requested.map(|element| Reply::flag(elements.contains(element)));
@@ -61,7 +59,7 @@ fn smembers(
     _: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    Reply::parts(elements_of(buffer)?.iter(), budget).map(Reply::Set)
+    Reply::parts(as_set(buffer)?.iter(), budget).map(Reply::Set)
 }
 
 fn sscan(
@@ -70,7 +68,7 @@ fn sscan(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     arguments.cursor()?;
-    let elements = elements_of(buffer)?.iter().map(|element| (element, ()));
+    let elements = as_set(buffer)?.iter().map(|element| (element, ()));
     scan(arguments, elements, None::<fn(()) -> Reply>, budget)
 }
 
@@ -83,7 +81,7 @@ fn srandmember(
         return Err(Error::SYNTAX);
     }
     let sample = SampleOptions::new(arguments, "")?;
-    let elements = elements_of(buffer)?.iter().map(|element| (element, ()));
+    let elements = as_set(buffer)?.iter().map(|element| (element, ()));
     sample.reply(elements, |()| Reply::Nil, budget)
 }
 
@@ -92,7 +90,7 @@ fn sadd(
     arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let existing = elements_of(buffer)?;
+    let existing = as_set(buffer)?;
     let requested = arguments.rest().iter();
     let new: BTreeSet<&Bytes> = requested
         .clone()
@@ -113,7 +111,7 @@ fn sadd(
 
 /// Removes elements, and replies with the number removed.
 fn remove(buffer: &mut ValueBuffer, unwanted: &[Bytes]) -> Result<Reply, Error> {
-    let before = elements_of(buffer)?.len();
+    let before = as_set(buffer)?.len();
     if let Some(RedisValue::Set(elements)) = &mut buffer.value {
         for element in unwanted {
             if elements.remove(element) {
@@ -132,9 +130,9 @@ fn spop(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let count = arguments.pop_count()?;
-    let elements = elements_of(buffer)?.iter();
+    let elements = as_set(buffer)?.iter();
     let sample_size = count.unwrap_or(1) as i64;
-    let chosen: Vec<Bytes> = choose(elements, sample_size, arguments.seed(), budget)?
+    let chosen: Vec<Bytes> = sample_items(elements, sample_size, arguments.seed(), budget)?
         .into_iter()
         .cloned()
         .collect();

@@ -43,12 +43,12 @@ pub(crate) const ROWS: &[Command] = &[
     row("zpopmax",          -2, Removes,    OneKey(|d, a, b| zpop(d, a, b, DOWN))),
 ];
 
-// The values of `is_reversed`.
+// Readable names for the `is_reversed` argument: ascending and descending order.
 const UP: bool = false;
 const DOWN: bool = true;
 
 /// Returns the sorted set's members, or an empty map if the key does not exist.
-fn members_of(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Score>, Error> {
+fn as_sorted_set(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Score>, Error> {
     static NONE: BTreeMap<Bytes, Score> = BTreeMap::new();
     match &buffer.value {
         None => Ok(&NONE),
@@ -57,7 +57,7 @@ fn members_of(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Score>, Error> {
     }
 }
 
-fn double(score: Score) -> Reply {
+fn double_reply(score: Score) -> Reply {
     Reply::Double(score.get())
 }
 
@@ -66,8 +66,8 @@ fn zscore(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let score = members_of(buffer)?.get(arguments.bytes()?);
-    Ok(score.copied().map_or(Reply::Nil, double))
+    let score = as_sorted_set(buffer)?.get(arguments.bytes()?);
+    Ok(score.copied().map_or(Reply::Nil, double_reply))
 }
 
 fn zmscore(
@@ -75,15 +75,15 @@ fn zmscore(
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let members = members_of(buffer)?;
+    let members = as_sorted_set(buffer)?;
     let names = arguments.rest().iter();
     budget.spend_bytes(names.len() * Reply::BYTES)?;
-    let scores = names.map(|name| members.get(name).copied().map_or(Reply::Nil, double));
+    let scores = names.map(|name| members.get(name).copied().map_or(Reply::Nil, double_reply));
     Ok(Reply::Array(scores.collect()))
 }
 
 fn zcard(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    Ok(Reply::count(members_of(buffer)?.len()))
+    Ok(Reply::count(as_sorted_set(buffer)?.len()))
 }
 
 fn zcount(
@@ -93,7 +93,7 @@ fn zcount(
     by: RangeKind,
 ) -> Result<Reply, Error> {
     let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
-    let found = range.candidates(members_of(buffer)?, budget)?;
+    let found = range.candidates(as_sorted_set(buffer)?, budget)?;
     Ok(Reply::count(found.count()))
 }
 
@@ -107,8 +107,8 @@ fn zrank(
         return Err(Error::wrong_arity(arguments.name()));
     }
     let name = arguments.bytes()?;
-    let has_score = arguments.last_option("withscore")?;
-    let members = members_of(buffer)?;
+    let has_score = arguments.take_trailing_flag("withscore")?;
+    let members = as_sorted_set(buffer)?;
     let Some(&score) = members.get(name) else {
         return Ok(if has_score {
             Reply::NilArray
@@ -127,7 +127,7 @@ fn zrank(
         lower
     });
     Ok(if has_score {
-        Reply::Array(vec![rank, double(score)])
+        Reply::Array(vec![rank, double_reply(score)])
     } else {
         rank
     })
@@ -185,12 +185,12 @@ fn zrange(
         _ if is_reversed => (Range::new(by, to, from)?, offset),
         _ => (Range::new(by, from, to)?, offset),
     };
-    let found = range.select(members_of(buffer)?, is_reversed, budget)?;
+    let found = range.select(as_sorted_set(buffer)?, is_reversed, budget)?;
     // A negative offset skips all members, and a negative count takes all.
     let offset = usize::try_from(offset).unwrap_or(usize::MAX);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let found = found.into_iter().skip(offset).take(count);
-    Reply::from_entries(found, has_scores.then_some(double), budget)
+    Reply::from_entries(found, has_scores.then_some(double_reply), budget)
 }
 
 fn zscan(
@@ -199,7 +199,7 @@ fn zscan(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     arguments.cursor()?;
-    let found = Range::ALL.select(members_of(buffer)?, UP, budget)?;
+    let found = Range::ALL.select(as_sorted_set(buffer)?, UP, budget)?;
     let score_reply = |score: Score| Reply::bulk(score.to_string());
     scan(arguments, found.into_iter(), Some(score_reply), budget)
 }
@@ -210,7 +210,11 @@ fn zrandmember(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let sample = SampleOptions::new(arguments, "withscores")?;
-    sample.reply(members_of(buffer)?.iter(), |score| double(*score), budget)
+    sample.reply(
+        as_sorted_set(buffer)?.iter(),
+        |score| double_reply(*score),
+        budget,
+    )
 }
 
 /// The option flags of `ZADD`.
@@ -304,7 +308,7 @@ impl AddOptions {
 /// wins across regions.
 fn zadd(buffer: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
     let (options, given) = AddOptions::read(arguments, incr)?;
-    let existing = members_of(buffer)?;
+    let existing = as_sorted_set(buffer)?;
     if options.incr {
         buffer.check_totals()?;
     }
@@ -340,7 +344,7 @@ fn zadd(buffer: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Resul
         }
         buffer.changes.record_field_change(name, change);
         if options.incr {
-            reply = double(score);
+            reply = double_reply(score);
         }
     }
     Ok(reply)
@@ -348,7 +352,7 @@ fn zadd(buffer: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Resul
 
 /// Removes members, and replies with the number removed.
 fn remove(buffer: &mut ValueBuffer, names: &[Bytes]) -> Result<Reply, Error> {
-    let before = members_of(buffer)?.len();
+    let before = as_sorted_set(buffer)?.len();
     if let Some(RedisValue::SortedSet(members)) = &mut buffer.value {
         for name in names {
             if members.remove(name).is_some() {
@@ -363,7 +367,7 @@ fn remove(buffer: &mut ValueBuffer, names: &[Bytes]) -> Result<Reply, Error> {
     Ok(Reply::count(before - buffer.items()))
 }
 
-fn names_of(members: &[Member<'_>]) -> Vec<Bytes> {
+fn member_names(members: &[Member<'_>]) -> Vec<Bytes> {
     members.iter().map(|(name, _)| (*name).clone()).collect()
 }
 
@@ -374,7 +378,7 @@ fn zremrange(
     by: RangeKind,
 ) -> Result<Reply, Error> {
     let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
-    let names = names_of(&range.select(members_of(buffer)?, UP, budget)?);
+    let names = member_names(&range.select(as_sorted_set(buffer)?, UP, budget)?);
     remove(buffer, &names)
 }
 
@@ -387,10 +391,10 @@ fn zpop(
     let count = arguments.pop_count()?;
     let last = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX) - 1;
     let range = Range::Ranks(IndexRange(0, last));
-    let mut found = range.select(members_of(buffer)?, is_reversed, budget)?;
+    let mut found = range.select(as_sorted_set(buffer)?, is_reversed, budget)?;
     found.truncate(count.unwrap_or(1));
-    let names = names_of(&found);
-    let reply = match Reply::from_entries(found, Some(double), budget)? {
+    let names = member_names(&found);
+    let reply = match Reply::from_entries(found, Some(double_reply), budget)? {
         Reply::Pairs(pair) if count.is_none() => Reply::Array(pair),
         pairs => pairs,
     };

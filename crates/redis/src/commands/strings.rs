@@ -42,7 +42,7 @@ const IN_MS: ExpiryFormat = ExpiryFormat::IN_MS;
 const REDIS_STRING_BYTES_MAX: usize = 512 << 20;
 
 /// Returns the string, or `None` if the key does not exist.
-fn text_of(buffer: &ValueBuffer) -> Result<Option<&Bytes>, Error> {
+fn as_string(buffer: &ValueBuffer) -> Result<Option<&Bytes>, Error> {
     match &buffer.value {
         None => Ok(None),
         Some(RedisValue::String(text)) => Ok(Some(text)),
@@ -51,7 +51,11 @@ fn text_of(buffer: &ValueBuffer) -> Result<Option<&Bytes>, Error> {
 }
 
 /// Replaces the value with a string.
-fn store(buffer: &mut ValueBuffer, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
+fn store_string(
+    buffer: &mut ValueBuffer,
+    text: &Bytes,
+    expires_ms: Option<u64>,
+) -> Result<(), Error> {
     buffer.check_size(1, text.len())?;
     buffer.replace_value(RedisValue::String(text.clone()), expires_ms);
     Ok(())
@@ -74,11 +78,11 @@ fn parse_expiry_option(
 }
 
 fn get(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    Reply::part(text_of(buffer)?, budget)
+    Reply::part(as_string(buffer)?, budget)
 }
 
 fn strlen(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    Ok(Reply::count(text_of(buffer)?.map_or(0, Bytes::len)))
+    Ok(Reply::count(as_string(buffer)?.map_or(0, Bytes::len)))
 }
 
 /// Handles `GETRANGE`. Negative offsets count from the end.
@@ -89,7 +93,7 @@ fn getrange(
 ) -> Result<Reply, Error> {
     let from = arguments.integer()?;
     let to = arguments.integer()?;
-    let text = text_of(buffer)?.cloned().unwrap_or_default();
+    let text = as_string(buffer)?.cloned().unwrap_or_default();
     let len = i64::try_from(text.len()).unwrap_or(i64::MAX);
     let position = |offset: i64| {
         if offset < 0 {
@@ -110,7 +114,7 @@ fn getrange(
 }
 
 fn getdel(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    let before = Reply::part(text_of(buffer)?, budget)?;
+    let before = Reply::part(as_string(buffer)?, budget)?;
     buffer.delete();
     Ok(before)
 }
@@ -128,7 +132,7 @@ fn getex(
     if !arguments.rest().is_empty() {
         return Err(Error::SYNTAX);
     }
-    let text = Reply::part(text_of(buffer)?, budget)?;
+    let text = Reply::part(as_string(buffer)?, budget)?;
     if let Some(expires_ms) = new_expiry
         && buffer.value.is_some()
     {
@@ -139,7 +143,8 @@ fn getex(
 
 /// Whether a `SET` with these arguments is independent of the current value.
 fn is_blind(arguments: &[Bytes]) -> bool {
-    // The only option with an argument is the expiry time.
+    // Accept a plain value, or a value with an expiry option, which is the only option that takes
+    // an argument.
     matches!(arguments, [_]) || matches!(arguments, [_, _, time] if number(time).is_some())
 }
 
@@ -172,12 +177,12 @@ fn set(
     }
     let condition_holds = must_exist.is_none_or(|must_exist| must_exist == buffer.value.is_some());
     let reply = match (returns_old, condition_holds) {
-        (true, _) => Reply::part(text_of(buffer)?, budget)?,
+        (true, _) => Reply::part(as_string(buffer)?, budget)?,
         (false, true) => Reply::ok(),
         (false, false) => Reply::Nil,
     };
     if condition_holds {
-        store(
+        store_string(
             buffer,
             text,
             expires_ms.unwrap_or(buffer.default_expiry_ms()),
@@ -192,7 +197,7 @@ fn setex(
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
     let expires_ms = time.parse_argument(buffer, &mut arguments, 1)?;
-    store(buffer, arguments.bytes()?, Some(expires_ms))?;
+    store_string(buffer, arguments.bytes()?, Some(expires_ms))?;
     Ok(Reply::ok())
 }
 
@@ -203,7 +208,7 @@ fn setnx(
 ) -> Result<Reply, Error> {
     let is_new = buffer.value.is_none();
     if is_new {
-        store(buffer, arguments.bytes()?, buffer.default_expiry_ms())?;
+        store_string(buffer, arguments.bytes()?, buffer.default_expiry_ms())?;
     }
     Ok(Reply::flag(is_new))
 }
@@ -213,8 +218,8 @@ fn getset(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let before = Reply::part(text_of(buffer)?, budget)?;
-    store(buffer, arguments.bytes()?, buffer.default_expiry_ms())?;
+    let before = Reply::part(as_string(buffer)?, budget)?;
+    store_string(buffer, arguments.bytes()?, buffer.default_expiry_ms())?;
     Ok(before)
 }
 
@@ -224,7 +229,7 @@ fn append(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let suffix = arguments.bytes()?;
-    let text = text_of(buffer)?;
+    let text = as_string(buffer)?;
     let len = text.map_or(0, Bytes::len) + suffix.len();
     if text.is_none() || !suffix.is_empty() {
         buffer.check_size(1, len)?;
@@ -248,7 +253,7 @@ fn setrange(
     let start =
         usize::try_from(arguments.integer()?).or(Err(Error::invalid("offset is out of range")))?;
     let part = arguments.bytes()?;
-    let text = text_of(buffer)?.cloned().unwrap_or_default();
+    let text = as_string(buffer)?.cloned().unwrap_or_default();
     if part.is_empty() {
         return Ok(Reply::count(text.len()));
     }
@@ -283,7 +288,7 @@ fn decrby(
 }
 
 fn add(buffer: &mut ValueBuffer, by: i64) -> Result<Reply, Error> {
-    let before = text_of(buffer)?.map_or(Some(0), |text| number(text));
+    let before = as_string(buffer)?.map_or(Some(0), |text| number(text));
     let sum = before
         .ok_or(Error::NOT_INTEGER)?
         .checked_add(by)
@@ -298,7 +303,7 @@ fn incrbyfloat(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let before = text_of(buffer)?.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
+    let before = as_string(buffer)?.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
     let by = Decimal::parse(arguments.bytes()?);
     if [&before, &by].contains(&&Err(Error::NOT_FLOAT)) {
         return Err(Error::NOT_FLOAT);

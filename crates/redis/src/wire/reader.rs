@@ -11,8 +11,9 @@ use super::inline;
 /// The memory overhead per argument, in bytes.
 pub const ARGUMENT_BYTES: usize = 64;
 
-/// The maximum lengths of an inline command and of a length header, in bytes.
+/// The maximum length of an inline command, in bytes.
 const LINE_BYTES_MAX: usize = 64 << 10;
+/// The maximum length of a length header, in bytes.
 const NUMBER_BYTES_MAX: usize = 32;
 
 /// The size limits of one command.
@@ -25,7 +26,7 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// 262,144 arguments, and 8 MiB.
+    /// Limits a command to 262,144 arguments and 8 MiB.
     fn default() -> Self {
         Limits {
             arguments_max: 1 << 18,

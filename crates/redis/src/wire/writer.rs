@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use crate::Error;
 
-    fn pieces(reply: Reply, version: Version) -> Vec<Bytes> {
+    fn write_chunks(reply: Reply, version: Version) -> Vec<Bytes> {
         ReplyWriter::new(vec![reply], version, false).collect()
     }
 
@@ -155,7 +155,7 @@ mod tests {
                 "*4\r\n_\r\n%1\r\n$1\r\na\r\n,-1.5\r\n~1\r\n#t\r\n-ERR a b\r\n",
             ),
         ] {
-            assert_eq!(pieces(reply.clone(), version), [expected]);
+            assert_eq!(write_chunks(reply.clone(), version), [expected]);
         }
     }
 
@@ -168,21 +168,21 @@ mod tests {
             (Version::Resp3, "*2 *2 *2 :1 :2 *2 :3 :4 _ "),
         ] {
             let expected = expected.replace(' ', "\r\n");
-            assert_eq!(pieces(reply.clone(), version), [expected]);
+            assert_eq!(write_chunks(reply.clone(), version), [expected]);
         }
     }
 
     #[test]
     fn large_bulk_string_is_not_copied() {
         let text = Bytes::from(vec![b'x'; 100_000]);
-        let pieces = pieces(Reply::Bulk(text.clone()), Version::Resp2);
+        let pieces = write_chunks(Reply::Bulk(text.clone()), Version::Resp2);
         assert_eq!(pieces, ["$100000\r\n".into(), text.clone(), "\r\n".into()]);
         assert_eq!(pieces[1].as_ptr(), text.as_ptr());
     }
 
     #[test]
     fn large_array_is_written_in_chunks() {
-        let pieces = pieces(Reply::Array(vec![Reply::Int(1); 100_000]), Version::Resp2);
+        let pieces = write_chunks(Reply::Array(vec![Reply::Int(1); 100_000]), Version::Resp2);
         assert!(pieces.iter().all(|piece| piece.len() < PIECE_BYTES + 10));
         assert_eq!(pieces.concat().len(), "*100000\r\n".len() + 400_000);
     }

@@ -65,7 +65,8 @@ impl Availability {
         })
     }
 
-    /// `cut_off` holds the nodes that reported no status, but are reachable from other nodes.
+    /// Computes the availability from the node statuses. `cut_off` holds the nodes that reported no
+    /// status, but are reachable from other nodes.
     pub(crate) fn new(
         status: &ClusterStatus,
         known: &NodeLayoutStatus,
@@ -77,7 +78,12 @@ impl Availability {
         for named in &known.keyspaces {
             // A keyspace without replicas has its own warning.
             if live.coverage(&named.keyspace) != KeyspaceCoverage::NoReplicas {
-                outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));
+                outages.extend(keyspace_outages(
+                    named,
+                    &status.bucket_groups,
+                    live,
+                    &permissions,
+                ));
             }
         }
         let members = live.newest().nodes();
@@ -93,7 +99,7 @@ impl Availability {
 }
 
 /// Returns the outages of one keyspace. Regions with equal failure counts share an entry.
-fn outages_of(
+fn keyspace_outages(
     named: &NamedKeyspace,
     groups: &[BucketGroup],
     live: &LiveLayouts,

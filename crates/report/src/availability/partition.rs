@@ -83,7 +83,7 @@ impl<'a> PartitionReplicas<'a> {
         let readers = self.readers();
         self.succeeds_in_coordinating_region(quorums, region, |region| {
             let needed = |quorum| -> usize {
-                self.groups(readers, quorum, region)
+                self.quorum_groups(readers, quorum, region)
                     .into_iter()
                     .map(|group| group.needed)
                     .sum()
@@ -206,7 +206,7 @@ impl<'a> PartitionReplicas<'a> {
     }
 
     fn is_met(&self, primaries: &[&'a NodeSpec], requirement: QuorumRequirement<'_>) -> bool {
-        let groups = self.groups(primaries, requirement.quorum, requirement.region);
+        let groups = self.quorum_groups(primaries, requirement.quorum, requirement.region);
         groups.iter().all(|group| {
             let usable = group
                 .members
@@ -237,14 +237,14 @@ impl<'a> PartitionReplicas<'a> {
     }
 
     /// Splits a quorum into groups of primaries, each with its own required count.
-    fn groups(
+    fn quorum_groups(
         &self,
         primaries: &[&'a NodeSpec],
         quorum: Quorum,
         region: &str,
     ) -> Vec<QuorumGroup<'a>> {
         let count = primaries.len();
-        let all = |needed: usize| self.group(primaries.to_vec(), needed.min(count), None);
+        let all = |needed: usize| self.build_group(primaries.to_vec(), needed.min(count), None);
         let majority_in = |region: &'a str| {
             let members: Vec<_> = primaries
                 .iter()
@@ -252,7 +252,7 @@ impl<'a> PartitionReplicas<'a> {
                 .filter(|node| node.region == region)
                 .collect();
             let needed = members.len() / 2 + 1;
-            self.group(members, needed, Some(region))
+            self.build_group(members, needed, Some(region))
         };
         let majority = count / 2 + 1;
         let regions: BTreeSet<_> = primaries
@@ -276,9 +276,9 @@ impl<'a> PartitionReplicas<'a> {
         }
     }
 
-    /// Builds a group. If the surviving members are not a majority, the required count is capped at
-    /// their number.
-    fn group(
+    /// Builds a quorum group. If the members that are not declared dead are not a majority, the
+    /// required count is capped at their number.
+    fn build_group(
         &self,
         members: Vec<&'a NodeSpec>,
         needed: usize,

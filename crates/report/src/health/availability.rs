@@ -18,7 +18,7 @@ pub(crate) fn warnings(
     let mut warnings: Vec<_> = availability
         .outages
         .iter()
-        .map(|outage| describe(outage, availability.partitions, has_regions))
+        .map(|outage| outage_warning(outage, availability.partitions, has_regions))
         .collect();
     if !availability.can_change_layout {
         let hint = down_nodes_hint(status, live);
@@ -61,7 +61,7 @@ pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<Str
     ))
 }
 
-fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
+fn outage_warning(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
     let failures = match (outage.failing_reads, outage.failing_writes) {
         (reads, 0) => format!("reads fail in {reads}"),
         (0, writes) => format!("writes fail in {writes}"),
@@ -129,7 +129,7 @@ mod tests {
             failing_writes: 9,
         };
         assert_eq!(
-            describe(&outage, 256, true).message,
+            outage_warning(&outage, 256, true).message,
             "Quorum unavailable for buckets 'a', 'b', 'c', 'd' and 16 more (keyspace shop): \
              reads fail in 7 and writes in 9 of 256 partitions for clients in eu. Reads with r=1 \
              are still available."

@@ -26,7 +26,7 @@ fn latest_backup(nodes: &[NodeOverview]) -> Option<(&BackupStatus, u64)> {
 }
 
 /// Returns the name and backup status of each node that reports one.
-fn backups(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)> {
+fn backup_statuses(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)> {
     nodes.iter().filter_map(|node| {
         let reported = node.reported.as_ref()?;
         Some((&*node.name, reported.backup.as_ref()?))
@@ -36,7 +36,7 @@ fn backups(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)
 /// Returns a note with the age of the latest scheduled backup.
 pub(crate) fn latest_backup_note(nodes: &[NodeOverview]) -> Option<Warning> {
     let (latest, age) = latest_backup(nodes)?;
-    let running = backups(nodes)
+    let running = backup_statuses(nodes)
         .find(|(_, backup)| backup.running)
         .map_or(String::new(), |(name, _)| {
             format!(" A backup is running on {name}.")
@@ -57,7 +57,7 @@ pub(crate) fn latest_backup_note(nodes: &[NodeOverview]) -> Option<Warning> {
 pub(super) fn failing_or_overdue_warning(nodes: &[NodeOverview]) -> Option<Warning> {
     let (latest, age) = latest_backup(nodes)?;
     let mut errors: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (name, backup) in backups(nodes) {
+    for (name, backup) in backup_statuses(nodes) {
         if let Some(error) = &backup.error {
             errors.entry(error).or_default().push(name);
         }
@@ -67,7 +67,7 @@ pub(super) fn failing_or_overdue_warning(nodes: &[NodeOverview]) -> Option<Warni
         .map(|(error, names)| format!("{}: {error}", names.join(", ")))
         .collect::<Vec<_>>()
         .join("; ");
-    if backups(nodes).all(|(_, backup)| backup.error.is_some()) {
+    if backup_statuses(nodes).all(|(_, backup)| backup.error.is_some()) {
         return Some(Warning::new(
             WarningCode::BackupFailing,
             format!("Backups are failing on all nodes. {errors}."),
@@ -75,7 +75,7 @@ pub(super) fn failing_or_overdue_warning(nodes: &[NodeOverview]) -> Option<Warni
     }
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let uptime = reported.map(|report| report.uptime_s).max().unwrap_or(0);
-    let running = backups(nodes).find(|(_, backup)| backup.running);
+    let running = backup_statuses(nodes).find(|(_, backup)| backup.running);
     let age_max = 2 * latest.interval_s + BACKUP_S_MAX;
     let age_max = match running {
         Some(_) => age_max.max(BACKUP_TAKES_S_MAX),
@@ -104,7 +104,7 @@ pub(super) fn failing_or_overdue_warning(nodes: &[NodeOverview]) -> Option<Warni
 /// Warns about problems with backups that otherwise succeed. All nodes see the same backups, so one
 /// node's report is enough.
 pub(super) fn degraded_warning(nodes: &[NodeOverview]) -> Option<Warning> {
-    let mut warnings = backups(nodes).filter_map(|(_, backup)| backup.warning.as_ref());
+    let mut warnings = backup_statuses(nodes).filter_map(|(_, backup)| backup.warning.as_ref());
     let warning = warnings.next()?;
     Some(Warning::new(
         WarningCode::BackupDegraded,

@@ -46,7 +46,7 @@ pub(super) fn missing_replica_warnings(status: &ClusterStatus) -> Vec<Warning> {
     warnings
 }
 
-/// A note for `quorate status` about each superseded generation that a node reports.
+/// Returns a `quorate status` note for each superseded bucket generation that a node reports.
 pub(crate) fn superseded_notes(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
     let names: BTreeSet<_> = status
         .nodes
@@ -66,8 +66,8 @@ pub(crate) fn superseded_notes(status: &ClusterStatus) -> impl Iterator<Item = W
     })
 }
 
-/// A note per bucket with keys whose counter totals are near their size limit. It is not a warning,
-/// because any client could then fail `status --check`.
+/// Returns a note per bucket with keys whose counter totals are near their size limit. A warning
+/// would let any client make `status --check` fail.
 pub(crate) fn large_counter_notes(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
     let mut buckets: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
     for large in status.nodes.iter().flat_map(|node| &node.large_counters) {

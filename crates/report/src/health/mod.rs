@@ -66,7 +66,7 @@ pub(crate) fn warnings(
     };
     // If a whole region is unreachable, its nodes are not reported individually.
     let others = nodes.iter().filter(|node| !is_unreachable(node));
-    // Neither are running nodes behind a saturated link.
+    // Running nodes behind a saturated inter-region link are not reported individually either.
     let reporter = nodes.iter().find(|node| node.name == status.node);
     let local_region = reporter.map_or("", |node| &node.region);
     let others = others.filter(|node| {
@@ -161,7 +161,7 @@ pub(crate) fn warnings(
     warnings.extend(clock_warnings(nodes, now_s));
     warnings.extend(certificates::ca_expiry_warning(nodes));
     warnings.extend(secret_mismatch_warning(status));
-    warnings.extend(settings::mismatches(status, &machines));
+    warnings.extend(settings::mismatch_warnings(status, &machines));
     let duplicates = status
         .non_members
         .iter()

@@ -12,7 +12,7 @@ use crate::warning::{Warning, WarningCode};
 const NAMED_MAX: usize = 8;
 
 /// Returns a note listing the commands rejected in the last hour. It is not a warning, because any
-/// client can trigger it, and an update waits until there are no warnings.
+/// client can trigger it, and warnings hold up a rolling update.
 pub(crate) fn rejection_note(nodes: &[NodeOverview]) -> Option<Warning> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let frontends = reported.filter_map(|reported| reported.traffic.redis.as_ref());

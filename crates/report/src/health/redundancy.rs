@@ -38,8 +38,8 @@ fn small_regions(layout: &Layout) -> impl Iterator<Item = &str> {
 
 /// Warns about each region that no longer tolerates the loss of a node, because nodes were removed.
 ///
-/// A region that never had more machines is small on purpose. So is one whose keyspaces have a
-/// replication factor that fits its machines.
+/// A region is considered intentionally small, and gets no warning, if it never had more machines
+/// or if it has enough machines for the replication factors of its keyspaces.
 pub(crate) fn reduced_replica_warnings(known: &NodeLayoutStatus) -> Vec<Warning> {
     let layout = known.live.newest();
     let mut warnings = Vec::new();
@@ -88,7 +88,7 @@ fn count_machines(nodes: &[NodeSpec], region: &str) -> usize {
 }
 
 /// Warns about each host that the layout treats as several machines. A cluster that runs entirely
-/// on one host is not meant to survive its loss.
+/// on one host gets no warning, because it is not meant to survive the loss of that host.
 fn shared_host_warnings(layout: &Layout) -> Vec<Warning> {
     let mut hosts: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
     for node in layout.nodes() {
@@ -99,7 +99,7 @@ fn shared_host_warnings(layout: &Layout) -> Vec<Warning> {
     if hosts.len() < 2 {
         return Vec::new();
     }
-    let machines = MachineMap::of(layout.nodes());
+    let machines = MachineMap::from_specs(layout.nodes());
     let mut warnings = Vec::new();
     for (host, nodes) in hosts {
         let first_machine = nodes[0].machine_name();
@@ -118,9 +118,9 @@ fn shared_host_warnings(layout: &Layout) -> Vec<Warning> {
     warnings
 }
 
-/// Returns one warning for all nodes that are catching up. Both sides of a restored connection
-/// report this state. The node that was disconnected has the most partitions, so it is listed
-/// first.
+/// Returns one warning for all nodes that are catching up on missed writes. Both sides of a
+/// restored connection report this state. The node that was disconnected is catching up on the most
+/// partitions, so it is listed first.
 fn catching_up_warning(status: &ClusterStatus) -> Option<Warning> {
     let mut nodes: Vec<_> = status
         .nodes

@@ -7,8 +7,9 @@ use quorate_protocol::ClusterStatus;
 use crate::machines::MachineMap;
 use crate::warning::{Warning, WarningCode};
 
-/// One warning per setting that differs. It names the nodes outside the largest group.
-pub(super) fn mismatches(status: &ClusterStatus, machines: &MachineMap) -> Vec<Warning> {
+/// Returns one warning per setting that differs between nodes. Each warning names the nodes that do
+/// not use the most common value.
+pub(super) fn mismatch_warnings(status: &ClusterStatus, machines: &MachineMap) -> Vec<Warning> {
     let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
     for node in &status.nodes {
         for (setting, value) in &node.cluster_settings {
@@ -56,7 +57,7 @@ mod tests {
                 .into();
         }
         assert_warning(
-            &mismatches(&status, &MachineMap::of(layout.nodes())),
+            &mismatch_warnings(&status, &MachineMap::from_specs(layout.nodes())),
             WarningCode::SettingsMismatch,
             &["node-2"],
             &["`auto_create_buckets`", "true on node-2; false elsewhere"],

@@ -46,7 +46,7 @@ fn healthy_status(nodes: u64) -> ClusterStatus {
     }
 }
 
-fn warnings_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<Warning> {
+fn warnings_after_change(change: impl FnOnce(&mut ClusterStatus)) -> Vec<Warning> {
     let mut status = healthy_status(3);
     change(&mut status);
     Overview::new(&status, &layout(3), NOW).warnings
@@ -74,7 +74,7 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
         renew_s,
         ca_until_s: 2 * NOW,
     };
-    let warnings = warnings_of(|status| {
+    let warnings = warnings_after_change(|status| {
         for (node, renew_s) in status.nodes.iter_mut().zip([NOW + 60, NOW]) {
             node.certificate = certificate(renew_s);
         }
@@ -91,7 +91,7 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
 fn an_expiring_ca_is_one_warning_that_replaces_those_of_capped_certificates() {
     const DAY: u64 = 86_400;
     let with_days_left = |days: [u64; 3]| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             for (node, days) in status.nodes.iter_mut().zip(days) {
                 let until_s = NOW + days * DAY;
                 node.certificate = CertificateValidity {
@@ -115,7 +115,7 @@ fn an_expiring_ca_is_one_warning_that_replaces_those_of_capped_certificates() {
 #[test]
 fn a_partition_that_is_much_larger_than_the_others_is_a_warning() {
     let sizes = |bytes, average_bytes| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             for node in &mut status.nodes {
                 node.largest_partition = Some(LargestPartitionStats {
                     bytes,
@@ -142,7 +142,7 @@ fn a_partition_that_is_much_larger_than_the_others_is_a_warning() {
 #[test]
 fn keys_that_never_expire_are_a_warning_once_the_disk_fills_up() {
     let grown = |keys, disk_free_bytes| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             status.nodes[0].disk_bytes = 100 << 30;
             status.nodes[0].disk_free_bytes = disk_free_bytes;
             status.nodes[0].keys_without_ttl = Some(NonExpiringKeyStats {
@@ -165,7 +165,7 @@ fn keys_that_never_expire_are_a_warning_once_the_disk_fills_up() {
 fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
     const DAY: u64 = 86_400;
     let reported = |age_s: Option<u64>, change: fn(&mut BackupStatus)| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             for node in &mut status.nodes {
                 node.uptime_s = 9 * DAY;
                 let mut backup = BackupStatus {
@@ -205,7 +205,7 @@ fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
         &["one is gone"],
     );
     // A node whose clock is ahead must not make an old backup look recent.
-    let apart = warnings_of(|status| {
+    let apart = warnings_after_change(|status| {
         for (node, ahead) in status.nodes.iter_mut().zip([0, 5 * DAY, 0]) {
             node.uptime_s = 9 * DAY;
             node.clock_s += ahead;
@@ -248,7 +248,7 @@ fn a_lost_machine_is_one_warning() {
 
 #[test]
 fn a_node_that_is_down_is_named_once_with_its_address() {
-    let warnings = warnings_of(|status| {
+    let warnings = warnings_after_change(|status| {
         status.nodes.remove(1);
         status.silent.push("node-2".into());
         status.nodes[0].unreachable.push("node-2".into());
@@ -264,7 +264,7 @@ fn a_node_that_is_down_is_named_once_with_its_address() {
 
 #[test]
 fn a_colocated_node_reports_why_a_node_is_down() {
-    let warnings = warnings_of(|status| {
+    let warnings = warnings_after_change(|status| {
         status.nodes.remove(1);
         status.silent.push("node-2".into());
         let failure = ("node-2".to_owned(), "its files are corrupt".to_owned());
@@ -300,7 +300,7 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
 
 #[test]
 fn a_down_joining_node_is_not_reported_as_a_network_partition() {
-    let warnings = warnings_of(|status| {
+    let warnings = warnings_after_change(|status| {
         status.silent.push("node-4".into());
         status.nodes[0].unreachable.push("node-4".into());
     });
@@ -351,7 +351,7 @@ fn a_non_member_is_a_note_and_not_a_warning() {
 #[test]
 fn an_unhealthy_node_is_named_once_whether_it_responds_or_not() {
     for responding in [2, 3] {
-        let warnings = warnings_of(|status| {
+        let warnings = warnings_after_change(|status| {
             let unhealthy = vec![(status.nodes[2].id, "it is slow".to_owned())];
             status.nodes.truncate(responding);
             for node in &mut status.nodes {
@@ -364,32 +364,34 @@ fn an_unhealthy_node_is_named_once_whether_it_responds_or_not() {
 
 #[test]
 fn a_broken_link_between_two_nodes_is_a_warning() {
-    let warnings = warnings_of(|status| status.nodes[2].unreachable.push("node-2".into()));
+    let warnings =
+        warnings_after_change(|status| status.nodes[2].unreachable.push("node-2".into()));
     assert_warning(&warnings, Code::PeerUnreachable, &["node-3"], &["node-2"]);
 }
 
 #[test]
 fn unready_nodes_full_disks_and_old_layouts_are_warnings() {
-    let warnings = warnings_of(|status| status.nodes[0].not_ready = Some("closing".into()));
+    let warnings =
+        warnings_after_change(|status| status.nodes[0].not_ready = Some("closing".into()));
     assert_warning(&warnings, Code::NodeNotReady, &["node-1"], &["closing"]);
-    let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 5);
+    let warnings = warnings_after_change(|status| status.nodes[0].disk_free_bytes = 5);
     assert_warning(&warnings, Code::DiskSpaceLow, &["node-1"], &["5 bytes"]);
-    let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 0);
+    let warnings = warnings_after_change(|status| status.nodes[0].disk_free_bytes = 0);
     assert_eq!(warnings, [], "0 is unknown");
     assert_warning(
-        &warnings_of(|status| status.nodes[0].disk_reserve_bytes = 2_000),
+        &warnings_after_change(|status| status.nodes[0].disk_reserve_bytes = 2_000),
         Code::DiskFull,
         &["node-1"],
         &["2000"],
     );
     assert_warning(
-        &warnings_of(|status| status.nodes[1].disk_backlog_bytes = 100 << 20),
+        &warnings_after_change(|status| status.nodes[1].disk_backlog_bytes = 100 << 20),
         Code::DiskSlow,
         &["node-2"],
         &["100 MiB"],
     );
     let with_newer_layout = |layout_s| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             status.nodes[2].layout_version = 2;
             status.nodes[2].layout_s = layout_s;
         })
@@ -411,17 +413,17 @@ fn unready_nodes_full_disks_and_old_layouts_are_warnings() {
 
 #[test]
 fn lost_state_and_corruption_are_warnings() {
-    let warnings = warnings_of(|status| status.nodes[1].maintenance.recovering = 7);
+    let warnings = warnings_after_change(|status| status.nodes[1].maintenance.recovering = 7);
     assert_warning(
         &warnings,
         Code::NodeRecovering,
         &["node-2"],
         &["7 partitions"],
     );
-    let warnings = warnings_of(|status| status.nodes[1].maintenance.corrupt_keys = 3);
+    let warnings = warnings_after_change(|status| status.nodes[1].maintenance.corrupt_keys = 3);
     assert_warning(&warnings, Code::CorruptRecords, &["node-2"], &["3 corrupt"]);
     let unverified = |uptime_s| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             status.nodes[2].maintenance.state = quorate_protocol::LifecycleState::Verifying;
             status.nodes[2].uptime_s = uptime_s;
         })
@@ -437,7 +439,7 @@ fn lost_state_and_corruption_are_warnings() {
 
 #[test]
 fn the_node_whose_secret_differs_is_named() {
-    let warnings = warnings_of(|status| status.nodes[1].secret = 7);
+    let warnings = warnings_after_change(|status| status.nodes[1].secret = 7);
     assert_warning(&warnings, Code::SecretMismatch, &["node-2"], &[]);
     let mut two = healthy_status(2);
     two.nodes[0].secret = 7;
@@ -452,7 +454,7 @@ fn the_node_whose_secret_differs_is_named() {
 
 #[test]
 fn a_clock_fault_is_reported_once_with_its_consequences() {
-    let warnings = warnings_of(|status| {
+    let warnings = warnings_after_change(|status| {
         status.nodes[2].clock_s = NOW + 365 * 86_400;
         status.nodes[2].clock_fault = Some("node-3's clock is 365d ahead".into());
     });
@@ -466,16 +468,16 @@ fn a_clock_fault_is_reported_once_with_its_consequences() {
 
 #[test]
 fn a_clock_an_hour_off_is_named_with_the_remedy() {
-    let warnings = warnings_of(|status| status.nodes[1].clock_s = NOW - 3_600);
+    let warnings = warnings_after_change(|status| status.nodes[1].clock_s = NOW - 3_600);
     assert_warning(
         &warnings,
         Code::ClockSkew,
         &["node-2"],
         &["1h behind", "NTP"],
     );
-    let warnings = warnings_of(|status| status.nodes[1].clock_s = NOW + 3_725);
+    let warnings = warnings_after_change(|status| status.nodes[1].clock_s = NOW + 3_725);
     assert_warning(&warnings, Code::ClockSkew, &["node-2"], &["1h2m ahead"]);
-    let warnings = warnings_of(|status| status.nodes[1].clock_s = 0);
+    let warnings = warnings_after_change(|status| status.nodes[1].clock_s = 0);
     assert_eq!(warnings, [], "0 is unknown");
     // Two nodes, and a caller whose clock agrees with one of them.
     let mut two = healthy_status(2);
@@ -505,7 +507,7 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
 #[test]
 fn an_overloaded_node_is_named_with_its_busiest_client() {
     let overloaded_by = |credential: Option<&str>| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             status.nodes[1].traffic.overload = Some(OverloadStatus {
                 rejected: 1_234,
                 busiest_percent: 87,
@@ -531,7 +533,7 @@ fn an_overloaded_node_is_named_with_its_busiest_client() {
 #[test]
 fn deferred_work_that_runs_despite_an_overload_is_a_warning_of_its_own() {
     let runs_deferred_work = |rejected| {
-        warnings_of(|status| {
+        warnings_after_change(|status| {
             status.nodes[2].traffic.overload = Some(OverloadStatus {
                 rejected,
                 runs_deferred_work: true,

@@ -125,7 +125,7 @@ fn a1_the_name_and_the_salt_are_part_of_the_id() {
         named("shop"),
         salted(named("shop")),
         named("shops"),
-        Keyspace::of_cluster(3).unwrap(),
+        Keyspace::system_keyspace(3).unwrap(),
     ];
     let ids: BTreeSet<_> = sets.iter().map(Keyspace::id).collect();
     assert_eq!(ids.len(), sets.len());
@@ -177,7 +177,7 @@ fn impossible_alterations_are_rejected_with_the_reason() {
     };
     assert_eq!(rejected(copies(6)), too_few);
 
-    let own = Keyspace::of_cluster(3).unwrap();
+    let own = Keyspace::system_keyspace(3).unwrap();
     assert_eq!(alter(&layout, &own, copies(3)), Err(ClusterKeyspaceAltered));
     let mut linearizable = Keyspace::new(3, Some(owned(&["eu"]))).unwrap();
     linearizable.is_linearizable = true;

@@ -13,13 +13,13 @@ use std::path::Path;
 const BLOCK_BYTES: u64 = 32 << 10;
 pub(super) const HEADER_BYTES: usize = 7;
 
-// The fragment types that our options produce.
+// The fragment types that RocksDB writes with this crate's options.
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 const PREDECESSOR_WAL: u8 = 130;
-/// A type that RocksDB does not define, and reports as corruption.
+/// A fragment type that RocksDB does not define, and therefore reports as corruption.
 const UNDEFINED: u8 = 0x7f;
 
 /// The structure of a log file. An invalid header hides the rest of its block.
@@ -31,7 +31,7 @@ pub(super) struct Framing {
     pub(super) sequences: Vec<u64>,
     /// The offset of the first header with an invalid type.
     invalid_header: Option<u64>,
-    /// Whether any byte from that offset on is not zero.
+    /// Whether the file has any nonzero byte at or after `invalid_header`.
     pub(super) has_invalid_data: bool,
 }
 
@@ -66,8 +66,8 @@ impl Framing {
                 return;
             }
             let length = usize::from(u16::from_le_bytes([length_low, length_high]));
-            // In the last block, this is a torn tail. In any other block, RocksDB reports
-            // corruption.
+            // A fragment that overruns its block is a torn tail if this is the last block. In any
+            // other block, RocksDB reports it as corruption.
             let Some((payload, rest)) = body.split_at_checked(length) else {
                 return;
             };

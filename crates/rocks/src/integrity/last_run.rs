@@ -17,7 +17,7 @@ pub(crate) enum WalState {
     Buffered,
     /// Each write was synced before the next one.
     Synced,
-    /// All writes are in tables.
+    /// All writes were flushed to table files.
     Flushed,
 }
 
@@ -35,7 +35,8 @@ impl WalState {
 pub(crate) struct LastRun {
     pub(super) wal: WalState,
     pub(super) manifest: PathBuf,
-    /// The synced length of that MANIFEST. RocksDB would accept a truncated one as an older state.
+    /// The synced length of the MANIFEST file. RocksDB itself would accept a truncated MANIFEST as
+    /// an older state of the database.
     pub(super) manifest_bytes: u64,
 }
 
@@ -64,7 +65,8 @@ impl LastRun {
         })
     }
 
-    /// Replaces the file durably. For [`WalState::Flushed`], background work must have stopped.
+    /// Replaces the `LAST_RUN` file durably. For [`WalState::Flushed`], RocksDB's background work
+    /// must have stopped.
     pub(crate) fn record(dir: &Path, wal: WalState) -> io::Result<()> {
         let path = current_manifest(dir)?.ok_or(io::Error::other("invalid CURRENT file"))?;
         let manifest = File::open(&path)?;

@@ -16,16 +16,18 @@ use crate::directory::{OpenError, failed};
 use crate::files::{self, DataFile, current_manifest, data_files, is_missing, is_wal_needed};
 use crate::flush::flush_all;
 
-/// The number of table and blob files that one check covers. It runs on the committer's thread.
+/// The number of table and blob files that one check covers. It is limited because checks run on
+/// the committer's thread.
 const DATA_FILES_PER_CHECK: usize = 256;
-/// The number of checks between two passes over those files.
+/// The number of checks to wait between two full passes over the table and blob files.
 const CHECKS_BETWEEN_PASSES: u32 = 10;
 const TAIL_BYTES: u64 = 64;
 
 /// The files of an open database, as of the previous check.
 #[derive(Debug)]
 pub(crate) struct LiveFiles {
-    /// A handle to the database directory, to detect that its path now refers to a different one.
+    /// A handle to the database directory, to detect that its path now refers to a different
+    /// directory.
     opened: File,
     manifest: Option<(PathBuf, Tail)>,
     wals: BTreeMap<PathBuf, Tail>,
@@ -175,7 +177,7 @@ impl Tail {
     }
 }
 
-/// Reads up to `length` bytes.
+/// Reads up to `length` bytes, starting at `offset`.
 fn read_at(mut file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(offset))?;
     let mut bytes = Vec::with_capacity(length);

@@ -43,16 +43,16 @@ pub(crate) struct Verified {
 
 /// Checks an existing database. Changes no data, and deletes no file.
 pub(crate) fn verify(directory: &Directory, options: &RocksOptions) -> Result<Verified, OpenError> {
-    let dir = directory.database();
+    let dir = directory.database_path();
     let last_run = LastRun::read(&dir).map_err(failed("read", &dir.join(LAST_RUN)))?;
     if let Some(damage) = manifest_damage(&dir, last_run.as_ref())? {
-        return Err(directory.corrupt(damage));
+        return Err(directory.corruption_error(damage));
     }
     let state = last_run.map_or(WalState::Buffered, |run| run.wal);
     let verified = replay_wal(directory, options, state)?;
     for file in data_files(&verified.db).map_err(failed("read", &dir))? {
         if let Some(damage) = file.damage().map_err(failed("read", &dir))? {
-            return Err(directory.corrupt(damage));
+            return Err(directory.corruption_error(damage));
         }
     }
     Ok(verified)
@@ -92,7 +92,7 @@ fn replay_wal(
     options: &RocksOptions,
     state: WalState,
 ) -> Result<Verified, OpenError> {
-    let dir = directory.database();
+    let dir = directory.database_path();
     let wals = files::list(&dir, "log").map_err(failed("read", &dir))?;
     let mut sequences = Vec::new();
     let mut newest_wal_start = None;
@@ -109,7 +109,8 @@ fn replay_wal(
         Err(OpenError::Corrupt { what, .. }) => what,
         Err(error) => return Err(error),
         Ok(mut verified) => {
-            // A flush covers only closed WAL files, so this one had a successor.
+            // A flush covers only closed WAL files. If it covered the newest remaining file, a
+            // later WAL file must have existed.
             let flushed = flushed_sequence(&verified.db).map_err(failed("read", &dir))?;
             if state != WalState::Flushed && newest_wal_start.is_some_and(|start| start <= flushed)
             {
@@ -138,10 +139,10 @@ fn replay_wal(
         });
         return Ok(verified);
     }
-    // The MANIFEST may have lost the flush that replaced this file. Recovery would then delete the
-    // tables of that flush.
+    // The MANIFEST may have lost the record of the flush that replaced the missing WAL file.
+    // Recovery would then delete the tables of that flush.
     if reason.contains("Missing WAL") {
-        return Err(directory.corrupt(reason));
+        return Err(directory.corruption_error(reason));
     }
     // RocksDB compares sizes only after it has found the file's last batch, so nothing is lost.
     // This happens when a full disk truncates a write and RocksDB switches to a new file.
@@ -172,9 +173,9 @@ fn open_read_only(
     recovery: WalRecovery,
 ) -> Result<Verified, OpenError> {
     let db = DB::open_cf_descriptors_read_only(
-        &options::database(options, false, recovery),
-        directory.database(),
-        options::families(options),
+        &options::database_options(options, false, recovery),
+        directory.database_path(),
+        options::family_descriptors(options),
         false,
     )
     .map_err(|error| open_error(directory, error))?;
@@ -189,9 +190,11 @@ fn open_read_only(
 pub(crate) fn open_error(directory: &Directory, error: rocksdb::Error) -> OpenError {
     match error.kind() {
         // A damaged table footer can name an unsupported format.
-        ErrorKind::Corruption | ErrorKind::NotSupported => directory.corrupt(error.into_string()),
+        ErrorKind::Corruption | ErrorKind::NotSupported => {
+            directory.corruption_error(error.into_string())
+        }
         _ => OpenError::Database {
-            path: directory.database(),
+            path: directory.database_path(),
             reason: error.into_string(),
         },
     }

@@ -77,15 +77,15 @@ pub(super) fn call_frame(
     bytes_max: usize,
 ) -> Result<Option<Writer>, Failure> {
     let mut frame = Writer::new(kind::CALL);
-    frame.count(count);
+    frame.write_count(count);
     for index in 1..=count {
         match argv.raw_get(index)? {
             Value::String(argument) if frame.len() + argument.as_bytes().len() > bytes_max => {
                 return Err(Failure::CallTooLarge);
             }
-            Value::String(argument) => frame.bytes(&argument.as_bytes()),
-            Value::Integer(number) => frame.bytes(number.to_string().as_bytes()),
-            Value::Number(number) => frame.bytes(format_number(number).as_bytes()),
+            Value::String(argument) => frame.write_bytes(&argument.as_bytes()),
+            Value::Integer(number) => frame.write_bytes(number.to_string().as_bytes()),
+            Value::Number(number) => frame.write_bytes(format_number(number).as_bytes()),
             _ => return Ok(None),
         }
     }
@@ -121,7 +121,7 @@ impl Encoder {
             return Err(Failure::ReplyTooLarge);
         }
         self.elements += 1;
-        self.frame.reply(&match value {
+        self.frame.write_reply(&match value {
             Value::String(text) => return self.encode_string(tag::BULK, text),
             Value::Table(table) => return self.encode_table(table, depth + 1),
             Value::Integer(number) => Reply::Int(*number),
@@ -139,7 +139,7 @@ impl Encoder {
         if self.frame.len() + text.len() > self.bytes_max {
             return Err(Failure::ReplyTooLarge);
         }
-        self.frame.string(tag, &text);
+        self.frame.write_string(tag, &text);
         Ok(())
     }
 
@@ -156,14 +156,14 @@ impl Encoder {
                 ("double", Value::Integer(number)) => number as f64,
                 _ => continue,
             };
-            self.frame.reply(&Reply::Double(number));
+            self.frame.write_reply(&Reply::Double(number));
             return Ok(());
         }
         if let Value::Table(verbatim) = table.raw_get("verbatim_string")? {
             return self.encode_value(&verbatim.raw_get("string")?, depth);
         }
-        self.frame.byte(tag::ARRAY);
-        let offset = self.frame.count(0);
+        self.frame.write_byte(tag::ARRAY);
+        let offset = self.frame.write_count(0);
         let mut count = 0;
         for element in table.sequence_values() {
             self.encode_value(&element?, depth)?;
@@ -175,8 +175,8 @@ impl Encoder {
 
     /// Writes the keys and values of a map, or the keys of a set.
     fn encode_pairs(&mut self, tag: u8, table: &Table, depth: usize) -> Result<(), Failure> {
-        self.frame.byte(tag);
-        let offset = self.frame.count(0);
+        self.frame.write_byte(tag);
+        let offset = self.frame.write_count(0);
         let mut count = 0;
         for pair in table.pairs() {
             let (key, value): (Value, Value) = pair?;

@@ -28,7 +28,7 @@ pub(super) struct Interpreter {
     lua: Lua,
     limits: Limits,
     run: Function,
-    /// The compiled scripts, with their digests for errors.
+    /// The compiled scripts, each with its SHA-1 digest for error messages.
     scripts: Vec<(Function, LuaString)>,
     /// The memory in use after the last full collection, in bytes.
     live_bytes: usize,
@@ -153,8 +153,12 @@ fn call(
     };
     send(frame);
     let mut response = receive();
-    match response.byte()? {
-        kind::RESPONSE => Ok(convert::reply_to_lua(lua, &response.reply(0)?, is_resp3)?),
+    match response.read_byte()? {
+        kind::RESPONSE => Ok(convert::reply_to_lua(
+            lua,
+            &response.read_reply(0)?,
+            is_resp3,
+        )?),
         _ => Err(Failure::Crashed),
     }
 }

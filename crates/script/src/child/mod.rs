@@ -15,9 +15,10 @@ use self::interpreter::Interpreter;
 use crate::wire::{HEADER, Reader, Writer, kind};
 use crate::{Failure, Settings, system};
 
-/// The first argument of a new child, which sets its resource limits and then re-executes itself
-/// with [`SERVE`]. The `exec` is needed because the allocator reserves a gigabyte before `main`
-/// starts, and a later limit would not apply within that space.
+/// The first command-line argument of a new child. The child sets its resource limits and then
+/// re-executes itself with [`SERVE`]. The `exec` is needed because the allocator reserves a
+/// gigabyte of address space before `main` starts, and a later limit would not apply within that
+/// space.
 const START: &str = "--start-script-child";
 const SERVE: &str = "--serve-scripts";
 /// The address space that a child needs in addition to script data, in bytes: the program, its
@@ -33,7 +34,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    fn command(self, program: &Path, stage: &str) -> Command {
+    fn build_command(self, program: &Path, stage: &str) -> Command {
         let mut command = Command::new(program);
         command.arg0("quorate-script").arg(stage).env_clear();
         command.args([self.memory, self.call, self.reply].map(|limit| limit.to_string()));
@@ -51,19 +52,19 @@ impl Limits {
 
     /// Returns the address space limit. The data limits count twice, because a growing buffer is
     /// briefly duplicated.
-    fn address_space(self) -> u64 {
+    fn address_space_limit(self) -> u64 {
         (PROGRAM_BYTES + 2 * (self.memory + self.call + self.reply)) as u64
     }
 }
 
 /// The command that starts a child.
-pub(crate) fn command(settings: &Settings) -> Command {
+pub(crate) fn start_command(settings: &Settings) -> Command {
     let limits = Limits {
         memory: settings.memory_bytes_max,
         call: settings.call_bytes_max,
         reply: settings.reply_bytes_max,
     };
-    limits.command(&settings.program, START)
+    limits.build_command(&settings.program, START)
 }
 
 /// If this process was started by a [`Pool`](crate::Pool), serves its scripts and never returns.
@@ -77,11 +78,13 @@ pub fn run_if_child() {
         process::exit(2);
     };
     if stage == START {
-        let reason = match system::set_resource_limits(limits.address_space()) {
+        let reason = match system::set_resource_limits(limits.address_space_limit()) {
             Err(reason) => reason,
             Ok(()) => {
                 // `exec` returns only if it fails.
-                let error = limits.command(Path::new("/proc/self/exe"), SERVE).exec();
+                let error = limits
+                    .build_command(Path::new("/proc/self/exe"), SERVE)
+                    .exec();
                 format!("/proc/self/exe: {error}")
             }
         };
@@ -97,20 +100,22 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
     send(Writer::new(kind::READY));
     loop {
         let mut request = receive();
-        let response = match request.byte()? {
+        let response = match request.read_byte()? {
             kind::LOAD => {
-                if request.byte()? != 0 {
+                if request.read_byte()? != 0 {
                     interpreter.clear_scripts()?;
                 }
-                match interpreter.load(&request.bytes()?, &request.bytes()?) {
+                match interpreter.load(&request.read_bytes()?, &request.read_bytes()?) {
                     Ok(()) => Writer::new(kind::READY),
                     Err(failure @ Failure::DoesNotCompile(_)) => failure_frame(&failure),
                     Err(failure) => return Err(failure),
                 }
             }
-            kind::RUN => {
-                interpreter.run(request.count()?, request.arguments()?, request.arguments()?)?
-            }
+            kind::RUN => interpreter.run(
+                request.read_count()?,
+                request.read_arguments()?,
+                request.read_arguments()?,
+            )?,
             _ => return Err(Failure::Crashed),
         };
         send(response);
@@ -129,7 +134,7 @@ fn failure_frame(failure: &Failure) -> Writer {
     };
     let mut frame = Writer::new(kind);
     if let Some(reason) = reason {
-        frame.bytes(reason.as_bytes());
+        frame.write_bytes(reason.as_bytes());
     }
     frame
 }

@@ -13,7 +13,8 @@ type Gate = tokio::sync::Mutex<()>;
 /// its requests wait for a permit. Tokio's locks are FIFO, so the credentials take turns.
 pub(super) struct FairQueue {
     free: Semaphore,
-    /// Half of the permits may be used by slow scripts while others wait.
+    /// Permits that protect slow scripts from preemption. There are half as many as child
+    /// processes.
     slow: Semaphore,
     gates: Mutex<HashMap<Credential, Weak<Gate>>>,
     waiting: AtomicUsize,
@@ -58,12 +59,12 @@ impl FairQueue {
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = WaiterGuard(&self.waiting);
-        let gate = self.gate(credential);
+        let gate = self.credential_gate(credential);
         let _first = gate.lock().await;
         self.free.acquire().await.expect("it is never closed")
     }
 
-    fn gate(&self, credential: &Credential) -> Arc<Gate> {
+    fn credential_gate(&self, credential: &Credential) -> Arc<Gate> {
         // Nothing panics under this lock.
         let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(gate) = gates.get(credential).and_then(Weak::upgrade) {

@@ -37,8 +37,8 @@ pub struct Pool {
 struct PoolState {
     /// The idle children, longest idle first.
     idle: Mutex<Vec<IdleWorker>>,
-    /// The reference count is the number of children, plus one. Each child holds a clone from
-    /// before it starts until it is signalled to exit.
+    /// Counts the child processes: the reference count is their number, plus one. Each child holds
+    /// a clone from before it starts until it is signalled to exit.
     census: Arc<()>,
 }
 
@@ -49,7 +49,7 @@ struct IdleWorker {
 }
 
 impl PoolState {
-    fn idle(&self) -> MutexGuard<'_, Vec<IdleWorker>> {
+    fn lock_idle_children(&self) -> MutexGuard<'_, Vec<IdleWorker>> {
         // Nothing panics under this lock.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -90,7 +90,7 @@ impl Pool {
     /// Returns an idle child of this owner, or starts a new one. The caller must hold a permit.
     async fn reuse_or_start_child(&self, owner: &Owner) -> Result<Box<Process>, Failure> {
         let census = {
-            let mut idle = self.children.idle();
+            let mut idle = self.children.lock_idle_children();
             while let Some(index) = idle.iter().rposition(|idle| idle.owner == *owner) {
                 let process = idle.remove(index).process;
                 if process.is_ready() {
@@ -107,7 +107,7 @@ impl Pool {
         let reap_idle = move || {
             if let Some(children) = children.upgrade() {
                 children
-                    .idle()
+                    .lock_idle_children()
                     .retain(|idle| idle.since.elapsed() < idle_max);
             }
         };
@@ -119,8 +119,8 @@ impl Pool {
 /// Executes each `redis.call` and `redis.pcall` of a script. Also implemented for closures from
 /// arguments to a reply.
 pub trait Host: Send {
-    /// Receives at least one argument, and must validate the arguments as client input. The call
-    /// counts towards the script's time limit.
+    /// Executes one command. `argv` has at least one element, and must be validated like client
+    /// input. The call counts towards the script's time limit.
     fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>>;
 }
 
@@ -139,7 +139,8 @@ pub struct Runner<'a> {
     held: Option<WorkerLease<'a>>,
 }
 
-/// The child is dropped before the permit, so that there are never more children than permits.
+/// A child process with its pool permit. The child is dropped first, so that there are never more
+/// children than permits.
 struct WorkerLease<'a> {
     process: Box<Process>,
     permit: SemaphorePermit<'a>,
@@ -151,7 +152,7 @@ impl<'a> Runner<'a> {
     /// # Errors
     /// [`Failure::DoesNotCompile`], or an exceeded limit.
     pub async fn compile(&mut self, script: &Script) -> Result<(), Failure> {
-        self.request(script, None).await.map(drop)
+        self.send_script(script, None).await.map(drop)
     }
 
     /// Runs a script with fresh globals. Dropping the future kills the child.
@@ -175,7 +176,7 @@ impl<'a> Runner<'a> {
             arguments,
             host,
         };
-        self.request(script, Some(call)).await
+        self.send_script(script, Some(call)).await
     }
 
     /// The process ID of the child, if the runner holds one.
@@ -184,13 +185,20 @@ impl<'a> Runner<'a> {
         self.held.as_ref().map(|held| held.process.id())
     }
 
-    async fn request(&mut self, script: &Script, call: Option<Call<'_>>) -> Result<Reply, Failure> {
+    async fn send_script(
+        &mut self,
+        script: &Script,
+        call: Option<Call<'_>>,
+    ) -> Result<Reply, Failure> {
         let Pool {
             settings, queue, ..
         } = self.pool;
         // This future owns the child until it responds, so cancellation kills the child.
         let mut held = self.take_or_acquire_lease().await?;
-        let result = held.process.request(script, call, settings, queue).await;
+        let result = held
+            .process
+            .send_script(script, call, settings, queue)
+            .await;
         if held.process.is_ready() {
             self.held = Some(held);
         }
@@ -210,7 +218,7 @@ impl<'a> Runner<'a> {
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
         if let Some(WorkerLease { process, permit }) = self.held.take() {
-            self.pool.children.idle().push(IdleWorker {
+            self.pool.children.lock_idle_children().push(IdleWorker {
                 owner: self.owner.clone(),
                 process,
                 since: Instant::now(),

@@ -29,9 +29,9 @@ const TICK: Duration = Duration::from_millis(10);
 /// A script counts as slow once it has used this much CPU time after its first tick. Wall-clock
 /// time would also include the work of other processes.
 const SLOW: Duration = Duration::from_millis(10);
-/// The maximum number of compiled scripts that a child caches, and their total source size in
-/// bytes.
+/// The maximum number of compiled scripts that a child caches.
 const CACHED_MAX: usize = 256;
+/// The maximum total source size of the scripts that a child caches.
 const CACHED_BYTES_MAX: usize = 1 << 20;
 /// A frame up to this size takes one system call to read.
 const FIRST_READ_BYTES: usize = 4096;
@@ -47,7 +47,8 @@ pub(super) struct Call<'a> {
 pub(super) struct Process {
     id: u32,
     link: ChildConnection,
-    /// Keeps running between scripts, because setting a timer can cost a system call.
+    /// The timer for checking a script's deadline and CPU time. It keeps running between scripts,
+    /// because setting a timer can cost a system call.
     tick: Pin<Box<Sleep>>,
     _alive: mpsc::Sender<()>,
     _counted: Arc<()>,
@@ -105,7 +106,7 @@ impl Process {
         let start_error = |error: io::Error| {
             Failure::CannotConfine(format!("{}: {error}", settings.program.display()))
         };
-        let mut command = child::command(settings);
+        let mut command = child::start_command(settings);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         // In its own process group, the child survives Ctrl-C while the node drains its requests.
         command.stderr(Stdio::null()).process_group(0);
@@ -173,7 +174,7 @@ impl Process {
     }
 
     /// Compiles the script unless the child has cached it, and runs it if `call` is given.
-    pub(super) async fn request(
+    pub(super) async fn send_script(
         &mut self,
         script: &Script,
         call: Option<Call<'_>>,
@@ -181,7 +182,7 @@ impl Process {
         queue: &FairQueue,
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + settings.time_max;
-        let mut pending = pin!(self.link.request(script, call, settings, deadline));
+        let mut pending = pin!(self.link.send_script(script, call, settings, deadline));
         let mut cpu_at_first_tick = None;
         let mut slow_permit = None;
         loop {
@@ -221,7 +222,7 @@ fn describe_startup_exit(status: Option<ExitStatus>) -> String {
 }
 
 impl ChildConnection {
-    async fn request(
+    async fn send_script(
         &mut self,
         script: &Script,
         call: Option<Call<'_>>,
@@ -242,9 +243,9 @@ impl ChildConnection {
             return Err(Failure::CallTooLarge);
         }
         let mut frame = Writer::new(kind::RUN);
-        frame.count(number);
-        frame.arguments(call.keys);
-        frame.arguments(call.arguments);
+        frame.write_count(number);
+        frame.write_arguments(call.keys);
+        frame.write_arguments(call.arguments);
         loop {
             self.send(frame).await?;
             match self.receive(settings).await? {
@@ -259,7 +260,7 @@ impl ChildConnection {
                 }
                 ChildMessage::Call(argv) => {
                     frame = Writer::new(kind::RESPONSE);
-                    frame.reply(&call.host.call(argv).await);
+                    frame.write_reply(&call.host.call(argv).await);
                 }
                 ChildMessage::Ready => return Err(Failure::Crashed),
             }
@@ -279,9 +280,9 @@ impl ChildConnection {
             self.cached_bytes = 0;
         }
         let mut frame = Writer::new(kind::LOAD);
-        frame.byte(is_full.into());
-        frame.bytes(script.digest().as_bytes());
-        frame.bytes(code);
+        frame.write_byte(is_full.into());
+        frame.write_bytes(script.digest().as_bytes());
+        frame.write_bytes(code);
         self.send(frame).await?;
         let response = self.receive(settings).await;
         self.is_between_requests = matches!(

@@ -27,10 +27,10 @@ pub(crate) fn check_supported() -> Result<(), String> {
 }
 
 fn architecture() -> Result<TargetArch, String> {
-    TargetArch::try_from(env::consts::ARCH).map_err(with_context("seccomp"))
+    TargetArch::try_from(env::consts::ARCH).map_err(prefix_error_with("seccomp"))
 }
 
-fn with_context<E: Display>(step: &str) -> impl FnOnce(E) -> String {
+fn prefix_error_with<E: Display>(step: &str) -> impl FnOnce(E) -> String {
     move |error| format!("{step}: {error}")
 }
 
@@ -47,9 +47,10 @@ pub(crate) fn set_resource_limits(address_bytes_max: u64) -> Result<(), String> 
             current: max,
             maximum: max,
         };
-        rustix::process::setrlimit(resource, limit).map_err(with_context("setrlimit"))?;
+        rustix::process::setrlimit(resource, limit).map_err(prefix_error_with("setrlimit"))?;
     }
-    // These two only prioritize the node, so scripts can still run if the system forbids them.
+    // The nice value and the OOM score only prioritize the node over its children, so scripts can
+    // still run if the system forbids changing them.
     let _ = rustix::process::nice(NICENESS);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     Ok(())
@@ -62,21 +63,21 @@ pub(crate) fn set_resource_limits(address_bytes_max: u64) -> Result<(), String> 
 /// The step that failed, and the OS error.
 pub fn confine() -> Result<(), String> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(with_context("prctl"))?;
+        .map_err(prefix_error_with("prctl"))?;
     // A core dump handler ignores `RLIMIT_CORE`, and would receive client data.
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
-        .map_err(with_context("prctl"))?;
-    // Otherwise `top` would show "exe".
+        .map_err(prefix_error_with("prctl"))?;
+    // Set the process name, or `top` would show "exe".
     let _ = nix::sys::prctl::set_name(c"quorate-script");
     close_inherited_files()?;
-    let filter = seccomp_filter(architecture()?).map_err(with_context("seccomp"))?;
-    seccompiler::apply_filter_all_threads(&filter).map_err(with_context("seccomp"))
+    let filter = seccomp_filter(architecture()?).map_err(prefix_error_with("seccomp"))?;
+    seccompiler::apply_filter_all_threads(&filter).map_err(prefix_error_with("seccomp"))
 }
 
 /// Closes all but the standard streams. The node may have inherited file descriptors without
 /// `O_CLOEXEC` from its own parent.
 fn close_inherited_files() -> Result<(), String> {
-    let entries = fs::read_dir("/proc/self/fd").map_err(with_context("/proc/self/fd"))?;
+    let entries = fs::read_dir("/proc/self/fd").map_err(prefix_error_with("/proc/self/fd"))?;
     let files: Vec<RawFd> = entries
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .collect();
@@ -122,17 +123,17 @@ fn seccomp_filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> 
             libc::SYS_madvise,
             advice.into_iter().collect::<Result<_, _>>()?,
         ),
-        // For `abort`.
+        // `abort` sends a signal to its own process.
         (libc::SYS_tgkill, allow_if(vec![equals(0, own_pid)?])?),
     ]);
     let always = [
-        // For allocators.
+        // System calls that memory allocators need.
         libc::SYS_brk,
         libc::SYS_munmap,
         libc::SYS_mremap,
         libc::SYS_clock_gettime,
         libc::SYS_getrandom,
-        // For exiting, including after a fault.
+        // System calls for exiting, including after a fault.
         libc::SYS_exit_group,
         libc::SYS_getpid,
         libc::SYS_gettid,

@@ -103,7 +103,7 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
     }
     let nodes_on_machine = machine::load_node_count(&config.data_dir, &own, layout.nodes());
     let disk_bytes = machine::disk_bytes(&config.data_dir);
-    let inputs = SizingInputs::of(config, nodes_on_machine, disk_bytes);
+    let inputs = SizingInputs::from_config(config, nodes_on_machine, disk_bytes);
     let sizes = ResourceSizes::choose(HostResources::read(), inputs);
     let mut config = config.clone();
     config.frontends.set_default_memory(sizes.http);
@@ -300,7 +300,7 @@ impl fmt::Display for ValidatedConfig {
             "  secret       {:08x}: must be the same on every node",
             ContextKey::new(&self.secret).id()
         )?;
-        let times = quorate_trust::times(&self.credentials);
+        let times = quorate_trust::certificate_validity(&self.credentials);
         let until = times.format_expiry();
         let renewed = match &config.ca_dir {
             None => "",

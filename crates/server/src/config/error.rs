@@ -39,7 +39,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
-        /// How to fix it.
+        /// A hint on how to fix the error.
         fix: String,
     },
     /// The file is not valid TOML.

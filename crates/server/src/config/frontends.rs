@@ -32,7 +32,8 @@ pub struct FrontendConfig {
     pub certificate: Option<PathBuf>,
     /// The private key of the certificate for HTTPS.
     pub key: Option<PathBuf>,
-    /// The client limits. The memory limits for bodies and responses are filled in at startup.
+    /// The limits that apply to clients. The memory limits for bodies and responses are filled in
+    /// at startup.
     pub limits: Limits,
     /// The configured memory limit for request bodies, in bytes. `None` derives it from the
     /// machine's memory.

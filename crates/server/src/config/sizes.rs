@@ -16,9 +16,11 @@ const MIB: usize = 1 << 20;
 const UNCACHED_BYTES: usize = 384 * MIB;
 const BLOCK_CACHE_BYTES_MIN: usize = 16 * MIB;
 
-/// With smaller write buffers, the database would have too many files.
+/// The minimum size of the write buffers. With smaller ones, the database would have too many
+/// files.
 const WRITE_BUFFER_BYTES_MIN: usize = 4 * MIB;
-/// After a crash, a node replays a log of this size before it is ready. That takes about 3 seconds.
+/// The maximum size of the write buffers. After a crash, a node replays a write-ahead log of this
+/// size before it is ready, which takes about 3 seconds.
 const WRITE_BUFFER_BYTES_MAX: usize = 256 * MIB;
 /// Limits the write buffers to this fraction of the disk. A flush or compaction writes up to ten
 /// times their size before deleting anything, and that must fit into the disk reserve, which is a
@@ -29,12 +31,14 @@ const WRITE_BUFFER_DISK_DIVISOR: u64 = 64;
 /// for the top levels of its index and filter.
 const MEMORY_PER_OPEN_FILE: usize = 256 << 10;
 
-/// With larger files, only one compaction would fit into the disk reserve.
+/// The maximum database file size. With larger files, only one compaction would fit into the disk
+/// reserve.
 const FILE_BYTES_MAX: usize = 128 * MIB;
 /// A typical compaction rewrites this many files: one input file, plus the files that overlap it in
 /// the next level.
 const FILES_PER_COMPACTION: usize = 12;
-/// With one thread, level 0 fills up while a compaction of a deeper level runs.
+/// The minimum number of concurrent compactions. With only one, level 0 fills up while a compaction
+/// of a deeper level runs.
 const COMPACTIONS_MIN: usize = 2;
 /// This many compactions are enough to keep up with the database's single writer thread.
 const COMPACTIONS_MAX: usize = 4;
@@ -53,9 +57,9 @@ pub(crate) struct ResourceSizes {
     memory: usize,
     pub(crate) block_cache: usize,
     pub(crate) write_buffers: usize,
-    /// The cache of the last dot of each overwritten key.
+    /// The size of the cache that holds the last dot (write identifier) of each overwritten key.
     pub(crate) dot_cache: usize,
-    /// The cache of decoded large collections.
+    /// The size of the cache of decoded large collections.
     pub(crate) record_cache: usize,
     /// The target size of a database file.
     pub(crate) file: usize,
@@ -92,7 +96,7 @@ pub(super) struct SizingInputs {
 }
 
 impl SizingInputs {
-    pub(super) fn of(
+    pub(super) fn from_config(
         config: &NodeConfig,
         nodes_on_machine: usize,
         disk_bytes: u64,
@@ -120,7 +124,7 @@ impl ResourceSizes {
             .min(disk_part(WRITE_BUFFER_DISK_DIVISOR))
             .clamp(WRITE_BUFFER_BYTES_MIN, WRITE_BUFFER_BYTES_MAX);
         let allowed =
-            FileDescriptorLimits::of(machine.open_files, inputs.nodes_in_process).database;
+            FileDescriptorLimits::per_node(machine.open_files, inputs.nodes_in_process).database;
         let affordable = u32::try_from(memory / MEMORY_PER_OPEN_FILE).unwrap_or(u32::MAX);
         let open_files = allowed.min(affordable).max(1);
         // Files are memtable-sized, or larger if a full disk would otherwise exceed the open file
@@ -219,7 +223,7 @@ mod tests {
         ResourceSizes::choose(machine, inputs)
     }
 
-    /// Matches the table in `docs/reference/configuration.md`.
+    /// The expected sizes match the table in `docs/reference/configuration.md`.
     #[test]
     fn sizes_grow_with_the_machine() {
         let row = |memory, cores, disk| {

@@ -40,7 +40,8 @@ pub(super) type Settings = BTreeMap<&'static str, Setting>;
 pub(super) struct Setting {
     pub(super) text: String,
     pub(super) origin: SettingSource,
-    /// The name that the user gave: the key or the variable.
+    /// The name under which the user set the value: the configuration key or the environment
+    /// variable.
     named: String,
 }
 
@@ -161,7 +162,7 @@ fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> 
     }
     let is_tool_variable = TOOL_VARIABLES.contains(&name)
         || TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    // Kubernetes sets these for every service whose name begins with "quorate".
+    // Kubernetes sets such variables for every service whose name begins with "quorate".
     let is_service_variable = name == "PORT"
         || name.starts_with("PORT_")
         || name.starts_with("SERVICE_")

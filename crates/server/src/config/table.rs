@@ -22,7 +22,7 @@ use crate::host::experiments::FaultInjectionClient;
 /// connection's send queue.
 const VALUE_BYTES_CEILING: usize = 64 << 20;
 
-/// The lowest `memory_bytes`. The program needs about half of it before it has any data.
+/// The lowest valid `memory_bytes`. A node needs about half of this even before it stores any data.
 const MEMORY_BYTES_MIN: usize = 128 << 20;
 
 /// Defines [`KEYS`], [`NodeConfig`], and a method of [`MergedSettings`] for each key.

@@ -25,7 +25,7 @@ use crate::run::node::NodeFailure;
 use crate::run::nodes::{NodeGroup, NodeStartError};
 use crate::run::start_error::StartError;
 use crate::setup::files::{InitError, client_toml};
-use crate::setup::init::{init_at, region_of};
+use crate::setup::init::{assign_region, init_with_nodes};
 pub use region_latency::RegionLatency;
 
 /// The default Redis port.
@@ -149,8 +149,8 @@ struct SavedOptions {
 /// A running cluster. Dropping it stops all nodes.
 #[derive(Debug)]
 pub struct DevCluster {
-    // Declared before the directory, because fields drop in this order: no node may have files open
-    // when the directory is removed.
+    // Declared before the directory, because fields drop in declaration order, and no node may have
+    // files open when the directory is removed.
     running: NodeGroup,
     /// The configurations of all nodes, for restarting them.
     configs: Vec<NodeConfig>,
@@ -244,7 +244,7 @@ impl DevCluster {
         }
         let running = NodeGroup::start(configs.clone()).map_err(start_error)?;
         for (config, node) in configs.iter_mut().zip(running.iter()) {
-            // The system may have chosen the port.
+            // Record the actual HTTP port, because the system may have chosen it.
             config.frontends.listen = node.http_addr();
             config.frontends.redis_listen = node.redis_addr();
         }
@@ -442,7 +442,7 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
             let name = format!("node-{}", index + 1);
             NodeSpec {
                 id: NodeId(u64::from(index) + 1),
-                region: region_of(&options.regions, usize::from(index)),
+                region: assign_region(&options.regions, usize::from(index)),
                 zone: name.clone(),
                 name,
                 weight: 1,
@@ -452,18 +452,18 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
             }
         })
         .collect();
-    init_at(dir, nodes)?;
+    init_with_nodes(dir, nodes)?;
     let text = serde_json::to_string(&wanted).expect("options are serializable");
     fs::write(&options_file, text).map_err(io_error("write", &options_file))
 }
 
-/// This range is below the ephemeral ports that the system assigns, so a port that is free now and
-/// saved to a file is likely to be free at the next start too.
+/// The range from which QUIC ports are chosen. It is below the system's ephemeral ports, so a port
+/// that is free now and saved to a file is likely to be free at the next start too.
 const PORTS: std::ops::Range<u16> = 16_000..32_000;
 
 /// Finds distinct UDP ports that are free at this moment.
 fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
-    // Calls in one process start at different ports, and so do different processes.
+    // Each call starts its search at a different port, both within a process and across processes.
     static TRIED: AtomicU16 = AtomicU16::new(0);
     let start = std::process::id().wrapping_mul(89);
     let range_len = u32::from(PORTS.end - PORTS.start);

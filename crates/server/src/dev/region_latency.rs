@@ -59,7 +59,7 @@ pub(crate) fn for_all_pairs(
     let mut all = Vec::new();
     for (index, one) in regions.iter().enumerate() {
         for other in regions.iter().skip(index + 1) {
-            // The last one wins, as with other options that are given twice.
+            // If a pair is given twice, the last latency wins, as with other repeated options.
             let delay = given
                 .iter()
                 .rev()

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The failure reason of each failed node, by node name.
 type NodeFailures = BTreeMap<String, String>;
 
-/// Shared by the nodes of a process.
+/// The state that the nodes of one process share: their number and their failures.
 #[derive(Clone, Debug)]
 pub(crate) struct ColocatedNodes {
     /// The number of nodes in the process.

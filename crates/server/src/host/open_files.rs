@@ -2,10 +2,11 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A node refuses to start with a lower limit, because a large database has hundreds of files and
-/// every client needs a socket.
+/// The minimum open file limit. A node refuses to start with less, because a large database has
+/// hundreds of files and every client needs a socket.
 const LIMIT_MIN: u64 = 1024;
-/// With a lower limit a node logs a warning, because it would reject many HTTP clients.
+/// The recommended open file limit. With less, a node logs a warning, because it would reject many
+/// HTTP clients.
 const LIMIT_RECOMMENDED: u64 = 4096;
 
 /// The limits for one node. The remaining descriptors are for QUIC, logs, and the database's other
@@ -22,7 +23,7 @@ impl FileDescriptorLimits {
     /// Divides the process's limit among its nodes. Each node uses half of its share for the
     /// database and a quarter for HTTP. HTTP connections can therefore never prevent the database
     /// from opening a file.
-    pub(crate) fn of(limit: u64, nodes: usize) -> FileDescriptorLimits {
+    pub(crate) fn per_node(limit: u64, nodes: usize) -> FileDescriptorLimits {
         let share = limit / nodes.max(1) as u64;
         FileDescriptorLimits {
             database: u32::try_from(share / 2).unwrap_or(u32::MAX),
@@ -51,7 +52,7 @@ pub(crate) fn raise_to_maximum() -> u64 {
 /// # Errors
 ///
 /// Returns the limit as the error if it is below [`LIMIT_MIN`].
-pub(crate) fn raise() -> Result<u64, u64> {
+pub(crate) fn raise_and_check() -> Result<u64, u64> {
     let effective = raise_to_maximum();
     if effective < LIMIT_MIN {
         return Err(effective);
@@ -79,7 +80,7 @@ mod tests {
             (u64::MAX, 1, u32::MAX, usize::MAX / 4),
         ] {
             assert_eq!(
-                FileDescriptorLimits::of(limit, nodes),
+                FileDescriptorLimits::per_node(limit, nodes),
                 FileDescriptorLimits { database, http }
             );
         }

@@ -115,7 +115,8 @@ impl StartMarker {
             StartMarker::Found => "found",
             StartMarker::ForceStart => "force-start",
         };
-        // File systems reuse inodes, and some record no creation time.
+        // Identify the directory by both inode and creation time, because file systems reuse
+        // inodes, and some record no creation time.
         let metadata = fs::metadata(data_dir)?;
         let created = metadata.created().unwrap_or(UNIX_EPOCH);
         let created_ns = created

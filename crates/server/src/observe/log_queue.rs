@@ -12,7 +12,7 @@ use std::{panic, thread};
 
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// A full queue of typical lines takes about 4 MiB.
+/// The capacity of the log queue. A full queue of typical lines takes about 4 MiB.
 const LINES_MAX: usize = 16_384;
 
 /// How long a flush waits for a blocked standard error.
@@ -27,7 +27,8 @@ pub struct LogQueue {
     submitted: AtomicU64,
     written: AtomicU64,
     failed: AtomicU64,
-    /// Never dropped. Its `drop` prints to standard output, which may be the same blocked pipe.
+    /// The writer thread's guard. It is never dropped, because its `drop` prints to standard
+    /// output, which may be the same blocked pipe as standard error.
     _worker: WorkerGuard,
 }
 
@@ -48,7 +49,7 @@ impl LogQueue {
                 _worker: worker,
             }
         });
-        // The default hook writes directly, so it would block.
+        // Replace the default panic hook, which writes directly to standard error and could block.
         panic::set_hook(Box::new(|info| {
             let thread = thread::current();
             let mut message = format!("thread '{}' {info}\n", thread.name().unwrap_or("<unnamed>"));
@@ -76,7 +77,7 @@ impl LogQueue {
     /// Queues and flushes a line that may be the last before the process exits. Blocks for at most
     /// two seconds.
     pub fn push_and_flush(&self, line: &str) {
-        // This makes room, in case the queue is full.
+        // Flush first to make room, in case the queue is full.
         self.flush();
         self.push(line);
         self.flush();
@@ -129,7 +130,7 @@ mod tests {
 
     const CHILD_VARIABLE: &str = "LOG_QUEUE_TEST_CHILD";
 
-    /// Runs itself in a child process, because the queue and the panic hook are global.
+    /// This test reruns itself in a child process, because the queue and the panic hook are global.
     #[test]
     fn queued_lines_and_the_message_of_a_panic_are_written() {
         if env::var_os(CHILD_VARIABLE).is_some() {

@@ -8,7 +8,7 @@ use quorate_node::{SlowRequest, SmallMap};
 use quorate_protocol::SlowRequestReport;
 use quorate_ring::NodeId;
 
-/// The maximum number of lines in each [`WINDOW`].
+/// The maximum number of slow request log lines per [`WINDOW`].
 const LINES_MAX: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(10);
 

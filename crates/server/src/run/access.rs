@@ -26,8 +26,8 @@ use tokio::sync::{Notify, watch};
 /// effect within this time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The minimum delay between reads, so that a client sending invalid tokens cannot keep the node
-/// busy with reads.
+/// The minimum delay between reads of the credentials, so that a client sending invalid tokens
+/// cannot keep the node busy with reads.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// The retry delay after a read fails to reach quorum.
@@ -37,7 +37,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// peers takes less than a second, even on a busy machine.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 
-/// If a read takes longer than this, the cache counts as stale until it completes.
+/// If a read of the credentials takes longer than this, the cache counts as stale until the read
+/// completes.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// How long a client with an unknown credential waits for a refresh. This covers the read in
@@ -54,7 +55,8 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 struct CredentialSnapshot {
     table: Arc<AccessTable>,
-    /// Start time of the last read. `None` if it missed its quorum, so the cache may be stale.
+    /// When the last read of the access table started. `None` if that read failed to reach a
+    /// quorum, so the cache may be stale.
     current_since: Option<Instant>,
 }
 
@@ -125,8 +127,9 @@ impl CredentialCache {
 
     /// If the certificate of a new client is unknown, waits for the next read of the credentials.
     pub(crate) async fn refresh_for_client(&self, name: &str, generation: u64) {
-        let found = self.find(|table| table.holder_of_certificate(name, now_s()));
-        // If the table shows it as revoked, this is a newer generation.
+        let found = self.find(|table| table.find_certificate_credential(name, now_s()));
+        // A certificate of another generation than the cached credential also counts as unknown,
+        // because it may have replaced a revoked one.
         let is_known = found.is_ok_and(|credential| credential.generation == generation);
         if !is_known && !has_all_roles(name) {
             self.refresh().await;
@@ -145,7 +148,7 @@ impl CredentialCache {
         name: &str,
         privilege: fn(&Credential) -> bool,
     ) -> bool {
-        let found = self.find(|table| table.holder_of_certificate(name, now_s()));
+        let found = self.find(|table| table.find_certificate_credential(name, now_s()));
         has_all_roles(name) || found.is_ok_and(|credential| privilege(&credential))
     }
 
@@ -155,12 +158,12 @@ impl CredentialCache {
         self.find(|table| table.authenticate(token, &revoked, now_s()))
     }
 
-    /// Returns the name of the credential that a flow belongs to.
+    /// Returns the name of the credential that an admission control flow belongs to.
     pub(crate) fn credential_name(&self, flow: Flow) -> Option<String> {
         let known = self.known.borrow();
         let all = known.as_ref()?.table.all();
         let mut names = all.into_iter().map(|credential| &credential.name);
-        let name = names.find(|name| Flow::of(name, flow.prefers_backpressure) == flow);
+        let name = names.find(|name| Flow::for_client(name, flow.prefers_backpressure) == flow);
         name.cloned()
     }
 
@@ -222,7 +225,7 @@ impl CredentialCache {
         if has_all_roles(name) {
             return Ok(());
         }
-        match self.find(|table| table.holder_of_certificate(name, now_s())) {
+        match self.find(|table| table.find_certificate_credential(name, now_s())) {
             Ok(credential) => check(&credential),
             Err(AuthError::NotLoaded) => {
                 Err(Rejection::Recovering(AuthError::NotLoaded.to_string()))
@@ -290,8 +293,9 @@ impl CredentialRefresher {
                         None => self.mark_outdated(),
                     }
                 }
-                // This happens to a gateway whose certificate lacks a role. It must not keep using
-                // stale credentials, because it would miss revocations.
+                // The read is denied if this is a gateway whose certificate lacks the required
+                // role. The gateway must not keep using stale credentials, because it would miss
+                // revocations.
                 Err(response) if is_denied => {
                     last = None;
                     self.known.send_replace(None);
@@ -403,7 +407,8 @@ pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future
                 };
                 let file = dir.join(FILE);
                 let text = new.encode();
-                // The disk may be slow, and this thread serves the whole node.
+                // Save on another thread, because the disk may be slow and this thread serves the
+                // whole node.
                 let saving = tokio::task::spawn_blocking(move || save(&file, &text));
                 if saving.await.unwrap_or_default() {
                     saved = Some(new);
@@ -454,12 +459,13 @@ async fn read(
         ACCESS_KEY,
         Options {
             r,
-            // A fallback without a hint would report the table as missing.
+            // Require a strict quorum, because a fallback replica without a hint would report the
+            // table as missing.
             sloppy: Some(false),
             ..Options::default()
         },
     ));
-    match send_request(header, request).await.of_key() {
+    match send_request(header, request).await.into_key_response() {
         Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => {
             Ok(siblings.into_iter().map(|found| found.value.data).collect())
         }
@@ -549,7 +555,7 @@ mod tests {
             changed = access.known.changed() => changed.unwrap(),
         }
         assert_eq!(access.credential_for_token(&token).unwrap().name, "token-1");
-        // This token may have been created since.
+        // An unknown token may have been created since the credentials were saved.
         let (_, new) = table_with(2);
         assert_eq!(access.credential_for_token(&new), Err(AuthError::NotLoaded));
         assert!(load(dir.path(), true).is_none(), "it was restored");
@@ -575,7 +581,7 @@ mod tests {
         let is_revoked = |known: &Option<CredentialSnapshot>| {
             let found = known
                 .as_ref()
-                .map(|known| known.table.holder_of_token(&revoked, 2));
+                .map(|known| known.table.find_token_credential(&revoked, 2));
             matches!(found, Some(Err(AuthError::Revoked(..))))
         };
         tokio::select! {

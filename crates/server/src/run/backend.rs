@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use quorate_access::{AuthError, Credential};
-use quorate_gateway::{Backend, BoxFuture, Experiment, RequestSource, no_experiments};
+use quorate_gateway::{Backend, BoxFuture, Experiment, RequestSource, experiments_unsupported};
 use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response};
 use tokio::sync::oneshot;
 
@@ -95,7 +95,7 @@ impl Backend for LocalNode {
         Box::pin(self.submit(header, request, Some(origin)))
     }
 
-    fn sheds(&self, flow: Flow) -> bool {
+    fn would_shed(&self, flow: Flow) -> bool {
         self.saturated_flows.contains(flow)
     }
 
@@ -113,7 +113,7 @@ impl Backend for LocalNode {
     ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
         match &self.experiments {
             Some(experiments) => Box::pin(experiments.submit(wanted)),
-            None => Box::pin(async { Err(no_experiments()) }),
+            None => Box::pin(async { Err(experiments_unsupported()) }),
         }
     }
 
@@ -129,7 +129,7 @@ impl Backend for LocalNode {
         Box::pin(self.access.refresh())
     }
 
-    fn responded(&self, status: u16) {
+    fn record_response_status(&self, status: u16) {
         self.metrics.http.record_response(status);
     }
 }

@@ -56,7 +56,7 @@ impl HostSample {
 pub(crate) enum Event {
     /// The storage's committer reports progress or a failure.
     Commit(CommitEvent),
-    /// Storage has prefetched rows that the core is waiting for.
+    /// Storage has prefetched rows that the sans-I/O node is waiting for.
     Prefetched,
     /// A request from an HTTP or Redis client, or an internal request from the node itself.
     Frontend(Box<FrontendRequest>),

@@ -101,7 +101,7 @@ pub(crate) fn spawn(
         admin,
         redis,
     } = listeners;
-    // A certificate is rarely valid for a loopback address.
+    // Serve plain text on loopback addresses, because a certificate is rarely valid for them.
     let tls_at = |address: Option<SocketAddr>| {
         let is_local = address.is_some_and(|address| address.ip().is_loopback());
         if is_local { None } else { tls.clone() }
@@ -176,7 +176,8 @@ pub(crate) async fn keep_certificate_current(
     loop {
         let _ = tokio::time::timeout(CHECK_INTERVAL, check.notified()).await;
         let reloading = Arc::clone(&tls);
-        // The disk may be slow, and this thread serves the whole node.
+        // Reload on another thread, because the disk may be slow and this thread serves the whole
+        // node.
         let reloaded = tokio::task::spawn_blocking(move || reloading.reload())
             .await
             .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));

@@ -39,7 +39,7 @@ use super::peers::gossip::{self, GossipTransport, LocalGossipState};
 use super::peers::links::{self, ReconnectPolicy};
 use super::saturated_flows::SaturatedFlows;
 use super::start_error::StartError;
-use super::supervision::{propagate_panics, supervise};
+use super::supervision::{propagate_panics, supervise_readers};
 use crate::config::{NodeConfig, ValidatedConfig};
 use crate::feature_levels::feature_levels;
 use crate::host::addresses::with_ipv4_fallback;
@@ -97,12 +97,13 @@ impl RunningNode {
     ///
     /// Any [`StartError`].
     pub fn start(mut config: NodeConfig) -> Result<RunningNode, StartError> {
-        let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
+        let limit =
+            open_files::raise_and_check().map_err(|limit| StartError::OpenFiles { limit })?;
         // The nodes of a process share its file descriptors.
         let nodes = config.colocated_nodes.as_ref().map_or(1, |all| all.count);
         config.nodes_in_process = nodes;
         config.frontends.limits.throttled_clients = quorate_access::ThrottledClients::default();
-        let files = FileDescriptorLimits::of(limit, nodes);
+        let files = FileDescriptorLimits::per_node(limit, nodes);
         let connections_max = &mut config.frontends.limits.connections_max;
         *connections_max = files.http.min(*connections_max);
         let name = config.name.clone();
@@ -122,7 +123,8 @@ impl RunningNode {
                 let result = run(config, own_events, queue, &report);
                 end.send_replace(Some(result.map_err(|error| {
                     let failure = NodeFailure(error.to_string());
-                    // If the start was already reported, the caller does not receive this.
+                    // If a successful start was already reported, the caller never receives this
+                    // error.
                     let _ = report.try_send(Err(error));
                     failure
                 })));
@@ -275,7 +277,7 @@ fn run(
                 if let Some(colocated_nodes) = &colocated_nodes {
                     colocated_nodes.mark_failed(node, error.to_string());
                 }
-                // Only the first start has a receiver.
+                // Only the first start has a caller that waits for the error.
                 let _ = report.try_send(Err(error));
                 if is_stopped || reopening::wait_for_stop(&mut queue, wait) {
                     return Ok(());
@@ -454,7 +456,7 @@ fn transport_settings(checked: &ValidatedConfig) -> TransportSettings {
     let max_frame = peer_frame_bytes_max(config.value_bytes_max);
     TransportSettings {
         feature_level: Some(max_feature_level(feature_levels())),
-        // This only frees the connections that the driver never probes.
+        // This timeout only frees connections that the driver's failure detector never probes.
         idle_timeout: Some(Duration::from_secs(3_600)),
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),
@@ -483,7 +485,7 @@ fn log_started(checked: &ValidatedConfig, addresses: ListenAddresses) {
     );
 }
 
-/// The core of a node with its open database.
+/// The sans-I/O node with its open database.
 struct Core {
     node: Node,
     /// The storage engine's counters.
@@ -705,7 +707,9 @@ async fn serve(
         () = run => {}
         () = &mut gossip_task => unreachable!("gossip task exited unexpectedly"),
         () = propagate_panics(&mut tasks) => unreachable!("supervisor never returns"),
-        () = supervise(&mut new_readers, &mut reading) => unreachable!("supervisor never returns"),
+        () = supervise_readers(&mut new_readers, &mut reading) => {
+            unreachable!("supervisor never returns")
+        }
     }
     let mut reopens = driver.is_reopening();
     tokio::select! {
@@ -715,7 +719,8 @@ async fn serve(
         }
     }
     tasks.abort_all();
-    // Announce this node's departure, so that its peers need not wait for failure detection.
+    // Announce this node's departure through gossip, so that its peers need not wait for failure
+    // detection.
     let _ = leave.send(());
     gossip_task.await;
     driver.finish(CLOSE_TIME_MAX).await;

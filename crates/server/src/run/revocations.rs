@@ -12,14 +12,15 @@ use serde::{Deserialize, Serialize};
 /// The file in the data directory that stores the revocation list.
 const FILE: &str = "REVOKED";
 
-/// The maximum number of entries. A full list takes 3 MiB, and is sent on every peer connection.
+/// The maximum number of entries in the revocation list. A full list takes 3 MiB, and is sent on
+/// every peer connection.
 const ENTRIES_MAX: usize = 50_000;
 
-/// The length of a token's hash. Client names are shorter.
+/// The maximum length of an entry's key, which is that of a token hash. Client names are shorter.
 const KEY_BYTES_MAX: usize = 64;
 
-/// How many generations of a client one request may revoke. Without a limit, a stolen certificate
-/// could revoke all future generations of `cli`.
+/// How many generations of a client certificate one request may revoke. Without a limit, a stolen
+/// certificate could revoke all future generations of the operator's `cli` certificate.
 const GENERATIONS_PER_REQUEST_MAX: u64 = 1 << 16;
 
 /// The contents of the file. The notices share the file with the list, so that an operator can undo
@@ -51,8 +52,8 @@ pub(crate) fn saved_notices(data_dir: &Path) -> Vec<RevocationNotice> {
     load::<SavedNotices>(data_dir).rejected_by
 }
 
-/// Fails if the file is damaged. Peers could resend the list, but a removed node would forget that
-/// it was removed.
+/// Checks that the revocation file is not damaged. Peers could resend the list, but a removed node
+/// would forget that it was removed.
 pub(crate) fn check_file(data_dir: &Path) -> Result<(), String> {
     read::<Revocations>(data_dir)
         .and(read::<SavedNotices>(data_dir))
@@ -109,7 +110,8 @@ pub(crate) fn validate(
                 member.name
             ));
         }
-        is_future |= below >= Revocations::generation_at(layouts.newest().version() + 1);
+        is_future |=
+            below >= Revocations::first_generation_for_layout(layouts.newest().version() + 1);
     }
     if is_future {
         return Err("invalid revocation: certificate generation out of range".to_owned());
@@ -123,10 +125,10 @@ pub(crate) fn validate(
 }
 
 /// Returns `revoked` without the node revocations that belong to a layout newer than `version`.
-pub(crate) fn within_layout(revoked: &Revocations, version: u64) -> Revocations {
+pub(crate) fn limit_to_layout_version(revoked: &Revocations, version: u64) -> Revocations {
     let mut later = Revocations::default();
     for (id, below) in revoked.nodes() {
-        if below >= Revocations::generation_at(version + 1) {
+        if below >= Revocations::first_generation_for_layout(version + 1) {
             later.revoke_node(id, below);
         }
     }

@@ -26,8 +26,8 @@ use crate::observe::metrics::{FrontendStats, GatewayMetrics};
 /// How often the gateway checks whether a node is ready.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The gateway reports itself as not ready if a check takes longer than this. It leaves time to
-/// give up on a hung node and try another.
+/// The gateway reports itself as not ready if a readiness check takes longer than this. The limit
+/// leaves time to give up on a hung node and try another.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
 /// A running gateway. It is not ready, and rejects requests, until [`connect`](Self::connect) is
@@ -54,9 +54,10 @@ impl StandaloneGateway {
         let tls = config
             .load_tls("`quorate gateway` flags".as_ref())?
             .map(Arc::new);
-        let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
+        let limit =
+            open_files::raise_and_check().map_err(|limit| StartError::OpenFiles { limit })?;
         let connections_max = &mut config.limits.connections_max;
-        *connections_max = FileDescriptorLimits::of(limit, 1)
+        *connections_max = FileDescriptorLimits::per_node(limit, 1)
             .http
             .min(*connections_max);
         let listeners = Listeners::bind(&config)?;
@@ -248,7 +249,7 @@ impl Backend for RemoteCluster {
         Box::pin(self.access.refresh())
     }
 
-    fn responded(&self, status: u16) {
+    fn record_response_status(&self, status: u16) {
         self.metrics.http.record_response(status);
     }
 }

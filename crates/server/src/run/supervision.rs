@@ -16,8 +16,11 @@ pub(crate) async fn propagate_panics(tasks: &mut JoinSet<()>) {
     }
 }
 
-/// Runs the readers, and propagates the panic of any of them.
-pub(crate) async fn supervise(new: &mut UnboundedReceiver<ReaderTask>, running: &mut JoinSet<()>) {
+/// Runs the connection reader tasks, and propagates the panic of any of them.
+pub(crate) async fn supervise_readers(
+    new: &mut UnboundedReceiver<ReaderTask>,
+    running: &mut JoinSet<()>,
+) {
     loop {
         tokio::select! {
             Some(reader) = new.recv() => {

@@ -90,7 +90,7 @@ impl Container {
     /// [`InitError`]. Some files may then exist in `dir`.
     pub fn write_client(&self, dir: &Path, generation: u64) -> Result<(), InitError> {
         fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-        // Ignore errors: if either cannot be removed, the write below fails.
+        // Ignore errors: if the old client files cannot be removed, the write below fails.
         let _ = fs::remove_dir_all(dir.join("client"));
         let _ = fs::remove_file(dir.join("client.toml"));
         let ca = self.authority();
@@ -116,7 +116,8 @@ impl Container {
                 files.certificate.display()
             )));
         }
-        // Otherwise the owner of the volume could choose a generation that is not revoked.
+        // Renew only a certificate from this CA. Otherwise the owner of the volume could forge one
+        // with a generation that is not revoked.
         if !old.is_issued_by(authority.certificate_pem()) {
             return Err(InitError::Options(format!(
                 "untrusted certificate: {} was not issued by a cluster CA; reissue it with \

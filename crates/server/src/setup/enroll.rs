@@ -236,7 +236,7 @@ fn inherited_settings(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitErro
 /// # Errors
 ///
 /// [`InitError`], also if one of the files already exists.
-pub fn issue(
+pub fn issue_node_certificate(
     ca: &Path,
     node: &str,
     generation: u64,
@@ -292,7 +292,7 @@ pub fn issue_client(
 /// # Errors
 ///
 /// If a description cannot be read.
-pub fn enrolled(dir: &Path) -> Result<Vec<NodeSpec>, InitError> {
+pub fn enrolled_nodes(dir: &Path) -> Result<Vec<NodeSpec>, InitError> {
     let ca = dir.join("ca");
     if ca.join(NODE_REGISTRY_DIR).exists() {
         registered_nodes(&ca)

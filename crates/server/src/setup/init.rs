@@ -85,7 +85,7 @@ pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> 
 /// # Errors
 ///
 /// The same as for [`init()`].
-pub fn init_at(dir: &Path, nodes: Vec<NodeSpec>) -> Result<InitReport, InitError> {
+pub fn init_with_nodes(dir: &Path, nodes: Vec<NodeSpec>) -> Result<InitReport, InitError> {
     create(dir, nodes, &InitOptions::default())
 }
 
@@ -200,7 +200,7 @@ fn plan_nodes(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
         let (quic, http) = addresses(host, options.base_port + number)?;
         nodes.push(NodeSpec {
             id: NodeId(number.into()),
-            region: region_of(&options.regions, machine_index),
+            region: assign_region(&options.regions, machine_index),
             zone: machine.as_ref().unwrap_or(&name).clone(),
             name,
             weight: 1,
@@ -233,7 +233,7 @@ pub(crate) fn addresses(host: &str, port: u16) -> Result<(String, String), InitE
 }
 
 /// Returns the region for the node at `index`. Regions are assigned round-robin.
-pub(crate) fn region_of(regions: &[String], index: usize) -> String {
+pub(crate) fn assign_region(regions: &[String], index: usize) -> String {
     match regions.len() {
         0 => "local".to_owned(),
         count => regions[index % count].clone(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_server::{InitReport, NodeConfig, RunningNode, init_at};
+use quorate_server::{InitReport, NodeConfig, RunningNode, init_with_nodes};
 use quorate_tests::free_address;
 use tempfile::TempDir;
 
@@ -68,7 +68,7 @@ pub(crate) fn made(count: usize) -> (TempDir, InitReport) {
 
 fn made_as(plans: &[NodeSpec]) -> (TempDir, InitReport) {
     let dir = tempfile::tempdir().unwrap();
-    let report = init_at(&dir.path().join("cluster"), plans.to_vec()).unwrap();
+    let report = init_with_nodes(&dir.path().join("cluster"), plans.to_vec()).unwrap();
     (dir, report)
 }
 

@@ -112,7 +112,9 @@ fn responses_go_only_to_the_connection_that_sent_the_request() {
             let Message::Response(RequestId(2), found) = response(connection).await else {
                 panic!("the read of {key} was not answered");
             };
-            let Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) = found.of_key() else {
+            let Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) =
+                found.into_key_response()
+            else {
                 panic!("{key} was written but not found");
             };
             assert_eq!(siblings[0].value.data, key.as_bytes());

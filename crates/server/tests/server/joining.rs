@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_ring::NodeId;
-use quorate_server::{Container, EnrollOptions, enroll, issue};
+use quorate_server::{Container, EnrollOptions, enroll, issue_node_certificate};
 
 use crate::common::{Cluster, edit, load, made, send_request, until};
 
@@ -53,8 +53,10 @@ fn enroll_assigns_each_id_and_name_once() {
 
     let ca = cluster.join("ca");
     let new = dir.path().join("new");
-    issue(&ca, "attic", 0, HOUR, &new).unwrap();
-    let why = issue(&ca, "cellar", 0, HOUR, &new).unwrap_err().to_string();
+    issue_node_certificate(&ca, "attic", 0, HOUR, &new).unwrap();
+    let why = issue_node_certificate(&ca, "cellar", 0, HOUR, &new)
+        .unwrap_err()
+        .to_string();
     assert!(why.contains("node-1, node-2, node-3, attic"), "{why}");
     std::fs::remove_dir_all(ca.join("nodes")).unwrap();
     let why = rejected(&EnrollOptions::default());
@@ -163,8 +165,8 @@ fn a_running_node_uses_a_certificate_that_replaces_its_own() {
     for file in ["node.pem", "node.key"] {
         std::fs::remove_file(own.join(file)).unwrap();
     }
-    issue(&ca, "node-1", 0, HOUR, &own).unwrap();
-    assert!(issue(&ca, "node-1", 0, HOUR, &own).is_err());
+    issue_node_certificate(&ca, "node-1", 0, HOUR, &own).unwrap();
+    assert!(issue_node_certificate(&ca, "node-1", 0, HOUR, &own).is_err());
     cluster.node(0).reload();
     until("the node to use the new certificate", || {
         ends(&cluster) < before

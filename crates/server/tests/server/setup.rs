@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use quorate_ring::Layout;
-use quorate_server::{InitOptions, init, init_at};
+use quorate_server::{InitOptions, init, init_with_nodes};
 
 use crate::common::{load, node};
 
@@ -103,9 +103,12 @@ fn invalid_options_are_rejected() {
         node
     };
     for name in ["../up", "ca", ""] {
-        assert!(init_at(&cluster, vec![named(1, name)]).is_err(), "{name}");
+        assert!(
+            init_with_nodes(&cluster, vec![named(1, name)]).is_err(),
+            "{name}"
+        );
     }
-    assert!(init_at(&cluster, vec![named(1, "a"), named(2, "a")]).is_err());
+    assert!(init_with_nodes(&cluster, vec![named(1, "a"), named(2, "a")]).is_err());
     assert!(!cluster.exists());
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

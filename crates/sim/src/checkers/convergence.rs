@@ -111,7 +111,8 @@ pub(crate) fn check_key_counts(world: &mut World) {
 }
 
 /// Checks that no node retains records, snapshots or Merkle leaves of a bucket generation that it
-/// knows was dropped. A purge cannot find the leaf of a lost record, but must find its snapshot.
+/// knows was dropped. If a record was lost, the bucket purge cannot find its Merkle leaf, but must
+/// still delete its snapshot.
 pub(crate) fn check_dropped_rows_are_gone(world: &mut World) {
     for (i, host) in world.cluster.hosts.iter().enumerate() {
         let Some(node) = &host.node else { continue };
@@ -192,7 +193,7 @@ pub(crate) fn all_differences(world: &World) -> Vec<String> {
 pub(crate) fn keys_with_replicas(world: &World) -> Vec<(String, String, Vec<usize>)> {
     let mut buckets: Vec<BucketEntry> = world
         .cluster
-        .running()
+        .running_nodes()
         .flat_map(|node| node.inspect().buckets())
         .collect();
     buckets.sort();
@@ -254,7 +255,10 @@ pub(crate) fn differences(
         } else {
             complete = Some(replica);
         }
-        let clock = node.inspect().clock_of(bucket, key).unwrap_or_default();
+        let clock = node
+            .inspect()
+            .dot_clock_for_key(bucket, key)
+            .unwrap_or_default();
         for dot in dots
             .iter()
             .filter(|d| bucket == BUCKET && !clock.contains(**d))

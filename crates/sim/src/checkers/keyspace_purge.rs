@@ -93,7 +93,8 @@ fn describe_unpurged_data(world: &mut World) -> Vec<String> {
             }
         }
     }
-    // Cleanup cannot find a vnode whose other rows were lost.
+    // If a fault has destroyed some of a vnode's rows, vnode cleanup may not find the remaining
+    // ones.
     if world.scope.may_corrupt() {
         return violations;
     }

@@ -52,7 +52,8 @@ fn check_timestamps(world: &mut World, from: usize, message: &Message) {
 
 /// Checks that no node is sent a record of a bucket that is restricted to other regions.
 fn check_residency(world: &mut World, to: usize, message: &Message) {
-    // A node that lost data may also have lost its bucket table, and with it the restriction.
+    // A node that lost data may also have lost its bucket table, and with it the bucket's region
+    // restriction.
     if may_hold_crdt(world, to) || !world.fault_log.lost_disks.is_empty() {
         return;
     }
@@ -74,7 +75,7 @@ fn check_residency(world: &mut World, to: usize, message: &Message) {
     let restricted: Vec<BucketId> = KINDS
         .into_iter()
         .filter(|kind| *kind != BucketKind::MultiValue)
-        .map(|kind| BucketId::new(&crdt::bucket_of(kind), 0))
+        .map(|kind| BucketId::new(&crdt::bucket_name(kind), 0))
         .collect();
     if buckets
         .iter()

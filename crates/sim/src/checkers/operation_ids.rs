@@ -11,12 +11,13 @@ use quorate_storage::Family;
 
 use crate::clients::SKEW_US;
 use crate::id_chunks::{CounterItem, IdExpiries, sealed_chunks};
-use crate::record_rows::{key_of, peek_record};
+use crate::record_rows::{client_key, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 use crate::world::host::EPOCH_MS;
 
-/// A coordinator withholds a hint with more than this many sealed chunks until the quorum needs it.
+/// If a hint has more than this many sealed chunks of operation ids, the coordinator sends it only
+/// when the write quorum needs it.
 const HINT_CHUNKS_MAX: usize = 4;
 
 /// Checks the operation ids of counters. Every bucket in the run must hold counters or maps.
@@ -26,14 +27,15 @@ pub(crate) struct OperationIdChecker {
     ids: BTreeMap<(Bytes, Dot), IdExpiries>,
     /// The last checked version of each row, by node and storage key.
     checked: BTreeMap<(usize, Bytes), Option<Bytes>>,
-    /// The write for which the current input reports missing dependencies.
+    /// The write that a replica has rejected for missing dependencies, according to the node input
+    /// being handled.
     rejected_write: Option<RequestId>,
 }
 
 impl Checker for OperationIdChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            // A node with a wrong clock may prune ids early.
+            // A node with a wrong clock may prune operation ids before they expire.
             Observation::Tick if world.fault_log.clocks_jumped.is_empty() => {
                 for node in 0..world.cluster.hosts.len() {
                     self.check_node(world, node);
@@ -58,7 +60,7 @@ impl Checker for OperationIdChecker {
 
 impl OperationIdChecker {
     fn check_node(&mut self, world: &mut World, node: usize) {
-        // A repair omits the chunks that the replica already had, even if its disk is replaced
+        // A repair omits the id chunks that the replica already had, even if its disk is replaced
         // before the repair arrives. So check a node only once it has recovered and serves reads.
         let has_recovered = world.cluster.hosts[node].node.as_ref().is_some_and(|node| {
             node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0
@@ -83,7 +85,7 @@ impl OperationIdChecker {
         let mut versions = Vec::new();
         let mut present = BTreeSet::new();
         for item in record.live() {
-            match CounterItem::of(item) {
+            match CounterItem::from_sibling(item) {
                 CounterItem::Total { total } => versions.push((total, item.range.dot)),
                 CounterItem::Chunk { total, ids } => {
                     present.extend(ids.keys().map(|counter| (total, *counter)));
@@ -96,8 +98,8 @@ impl OperationIdChecker {
             }
         }
 
-        // A repair can also race with the silent loss of a record (rule R3 restores the chunks).
-        let key = Some(key_of(row));
+        // A repair can also race with the silent loss of a record (rule R3 restores the id chunks).
+        let key = Some(client_key(row));
         if world.fault_log.losses.iter().any(|loss| loss.key == key) {
             return;
         }
@@ -115,7 +117,7 @@ impl OperationIdChecker {
                 world.violations.push(format!(
                     "key {}: at {:?}, node {node} has the total {version} without the id of its \
                      increment {counter}",
-                    key_of(row),
+                    client_key(row),
                     world.elapsed(),
                 ));
             }

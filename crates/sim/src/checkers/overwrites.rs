@@ -1,14 +1,14 @@
-//! Checks the invariants of plain overwrites: self-contained records, and the headers in Merkle
-//! leaves (decision 51).
+//! Checks the invariants of plain overwrites: self-contained records, and the record headers that
+//! are stored in Merkle leaves (decision 51).
 
 use quorate_causal::{Dot, DotSet, Record, Sibling};
-use quorate_crdt::{header_of, sole_value, without_data};
+use quorate_crdt::{record_header, sole_value, without_data};
 use quorate_node::Node;
 use quorate_storage::{Family, Storage};
 
 use super::convergence::keys_with_replicas;
-use crate::formats::{DIGEST_BYTES, record_row_of};
-use crate::record_rows::{key_of, peek_record};
+use crate::formats::{DIGEST_BYTES, record_key_for_leaf};
+use crate::record_rows::{client_key, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
@@ -26,7 +26,7 @@ impl Checker for OverwriteChecker {
 
 /// Checks the synced state of all disks during the fault phase.
 fn check_overwrites(world: &mut World) {
-    // This check would dominate the run time of short seeds.
+    // This check is expensive, and would dominate the run time of profiles with short runs.
     let is_short = world.profile.linearizable || world.profile.targets_alterations();
     if is_short || world.profile.has_only_crdts() || !world.violations.is_empty() {
         return;
@@ -45,15 +45,15 @@ fn check_overwrites_at_rest(world: &mut World) {
     check_self_contained_records(world);
 }
 
-/// Checks the synced records of all disks. The header in a Merkle leaf must match its record, and
-/// no record may store the truncated value from a header.
+/// Checks the synced records of all disks. The record header in a Merkle leaf must match its
+/// record, and no record may store the truncated value from such a header.
 fn check_headers(world: &mut World) {
     for i in 0..world.cluster.hosts.len() {
         // Read from a copy, to leave the disk's cache untouched.
         let disk = world.cluster.hosts[i].disk.copy();
         let storage = disk.open();
         for leaf in disk.keys(Family::Trees) {
-            let row = record_row_of(&leaf);
+            let row = record_key_for_leaf(&leaf);
             let (Ok(Some(stored)), Some(record)) =
                 (storage.get(Family::Trees, &leaf), peek_record(&disk, &row))
             else {
@@ -61,14 +61,14 @@ fn check_headers(world: &mut World) {
             };
             let header = stored.get(DIGEST_BYTES..).unwrap_or_default();
             let is_stale = !header.is_empty()
-                && header_of(&record).is_none_or(|expected| expected.encode() != header);
+                && record_header(&record).is_none_or(|expected| expected.encode() != header);
             if is_stale || record.live().iter().any(|value| is_truncated(world, value)) {
                 let defect = if is_stale {
                     "a stale header"
                 } else {
                     "a truncated value"
                 };
-                let key = key_of(&row);
+                let key = client_key(&row);
                 let violation = format!("key {key}: node {i} stores {defect}");
                 return world.violations.push(violation);
             }
@@ -87,7 +87,8 @@ fn is_truncated(world: &World, value: &Sibling) -> bool {
     })
 }
 
-/// Updates the coverage counters of record states, so that tests can require seeds to reach them.
+/// Counts which states the record is in, so that tests can require the simulation to reach each
+/// state.
 fn count_overwrites(world: &mut World, record: &Record, has_header: bool) {
     let awaits_purge = record.needs_purge() && sole_value(record).is_some();
     for (name, applies) in [

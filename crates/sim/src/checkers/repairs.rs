@@ -11,7 +11,7 @@ use crate::world::actors::{Checker, Observation};
 
 pub(crate) struct RepairChecker {
     keys: Vec<String>,
-    /// The values of the receiver's corrupt keys before the current delivery.
+    /// The values of the receiving node's corrupt keys, before the current message is delivered.
     before: Vec<(String, Dot)>,
 }
 
@@ -54,7 +54,8 @@ impl RepairChecker {
     }
 }
 
-/// Returns a key's record, or the delta in its head row if only the snapshot is damaged.
+/// Returns a key's record. If it is a large record whose snapshot row is damaged, returns the delta
+/// from its head row.
 fn readable_record(world: &World, i: usize, key: &str) -> Option<Record> {
     let host = &world.cluster.hosts[i];
     let node = host.node.as_ref()?;

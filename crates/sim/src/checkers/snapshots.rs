@@ -1,7 +1,7 @@
 //! Checks the rows of large records, and the record cache (decision 63):
 //!
 //! - Every head row has a snapshot, and stores the digest and entry count of the merged record.
-//! - A cache entry for the currently stored head equals the merged record.
+//! - A cache entry for the currently stored head row equals the merged record.
 //! - A small, deleted or purged record has no snapshot.
 //!
 //! A row may be missing only if a fault damaged that key. The checker reads disks without side
@@ -15,7 +15,7 @@ use quorate_node::RecordCacheStats;
 use quorate_storage::Family;
 
 use crate::profile::Mutant;
-use crate::record_rows::{Head, entry_count, key_of, peek_record};
+use crate::record_rows::{Head, client_key, entry_count, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
@@ -26,8 +26,8 @@ pub(crate) struct SnapshotChecker {
 
 impl Checker for SnapshotChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        // This mutant piles up siblings in every key. Comparing the whole cache after each input
-        // would dominate its run, and other checkers catch it.
+        // The `AdmitAll` mutant piles up siblings in every key. Comparing the whole record cache
+        // after each input would dominate the run time, and other checkers catch that mutant.
         if !world.violations.is_empty() || world.profile.mutant == Some(Mutant::AdmitAll) {
             return;
         }
@@ -68,7 +68,7 @@ struct VerifiedRecord {
 }
 
 impl NodeChecker {
-    /// Checks all record cache entries, if the last input used the cache.
+    /// Checks all record cache entries of node `i`, if its last input used the cache.
     fn check_cache(&mut self, world: &mut World, i: usize) -> Result<(), String> {
         let node = world.cluster.hosts[i].node.as_ref();
         let stats = node.map_or(self.stats, |node| node.record_cache_stats());
@@ -84,7 +84,7 @@ impl NodeChecker {
             if host.disk.peek(Family::Records, row).as_ref() != Some(head) {
                 continue;
             }
-            let is_correct = match self.verify(world, i, row, head, &mut counts)? {
+            let is_correct = match self.verify_large_record(world, i, row, head, &mut counts)? {
                 Some(stored) => stored == cached,
                 None => Head::decode(head).is_some_and(|head| head_matches_record(&head, cached)),
             };
@@ -110,20 +110,21 @@ impl NodeChecker {
         }
         let mut counts = Vec::new();
         for row in disk.keys(Family::Snapshots) {
-            // A purge may delete a head before its snapshot.
+            // A purge may delete a record's head row before its snapshot row.
             if let Some(stored) = disk.peek(Family::Records, &row)
                 && disk.peek(Family::Snapshots, &row).is_some()
             {
-                self.verify(world, i, &row, &stored, &mut counts)?;
+                self.verify_large_record(world, i, &row, &stored, &mut counts)?;
             }
         }
         counts.into_iter().for_each(|name| world.count(name));
         Ok(())
     }
 
-    /// Checks that the head `stored` matches the row's snapshot, and returns the merged record, or
-    /// `None` if a fault damaged either. For a new head, appends its coverage counters to `counts`.
-    fn verify(
+    /// Checks that the head row `stored` matches the record's snapshot row. Returns the merged
+    /// record, or `None` if a fault damaged either row. If the head row has changed, appends its
+    /// coverage counters to `counts`.
+    fn verify_large_record(
         &mut self,
         world: &World,
         i: usize,
@@ -197,8 +198,8 @@ fn check_no_snapshot_is_missing(world: &World, i: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that every snapshot has a head. Call this at rest, after bucket purges and vnode cleanups
-/// have finished.
+/// Checks that every snapshot row has a head row. Call this after convergence, once bucket purges
+/// and vnode cleanups have finished.
 fn check_no_snapshot_is_orphaned(world: &World, i: usize) -> Result<(), String> {
     let host = &world.cluster.hosts[i];
     if host.node.is_none() {
@@ -216,7 +217,7 @@ fn check_no_snapshot_is_orphaned(world: &World, i: usize) -> Result<(), String> 
 
 /// Reports a violation, unless a fault has damaged a row of this key.
 fn fail_unless_damaged(world: &World, i: usize, row: &[u8], defect: &str) -> Result<(), String> {
-    let key = Some(key_of(row));
+    let key = Some(client_key(row));
     if world.fault_log.losses.iter().any(|loss| loss.key == key) {
         return Ok(());
     }
@@ -226,7 +227,7 @@ fn fail_unless_damaged(world: &World, i: usize, row: &[u8], defect: &str) -> Res
 fn format_violation(world: &World, i: usize, row: &[u8], defect: &str) -> String {
     format!(
         "key {}: node {i} has {defect} at {}",
-        key_of(row),
+        client_key(row),
         world.now
     )
 }

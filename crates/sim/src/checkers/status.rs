@@ -55,8 +55,8 @@ fn check_status(world: &mut World, coordinator: usize, status: &ClusterStatus) {
         .nodes
         .iter()
         .any(|node| node.id == coordinator as u64);
-    // While the layout changes, nodes may use different layouts, so their lists differ. A node
-    // that is in no layout still lists itself.
+    // During a layout change, nodes may use different layouts, and thus list different members. A
+    // node that is in no layout still lists itself.
     let differs = all != expected && !world.profile.changes;
     if differs || !lists_itself {
         world.violations.push(format!(

@@ -17,7 +17,7 @@ impl Checker for StorageChecker {
     }
 }
 
-/// Checks that the stored Merkle sums, if a newly started node uses them, match its key count.
+/// Checks that the stored Merkle tree sums, if a newly started node uses them, match its key count.
 fn check_stored_hashes(world: &mut World, i: usize, node: &Node) {
     let counted = node.inspect().keys_held();
     if counted.is_some() && !world.scope.may_corrupt() && counted != node.inspect().keys_stored() {

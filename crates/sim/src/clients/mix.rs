@@ -1,4 +1,4 @@
-//! The random operation mix of a seed's clients.
+//! The randomly drawn operation mix of the register clients.
 
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::Quorum;
@@ -9,7 +9,7 @@ use rand_chacha::ChaCha12Rng;
 use crate::clients::{BUCKET, GROUP_BY};
 use crate::profile::Profile;
 
-/// The operations that a seed's clients perform, and their probabilities.
+/// The operations that the register clients perform in a run, and their probabilities.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OperationMix {
     pub(crate) clients: usize,
@@ -23,7 +23,7 @@ pub(crate) struct OperationMix {
     pub(crate) deletes: f64,
     /// Chance that a delete has no context.
     pub(crate) blind_deletes: f64,
-    /// Chance that a put has no context although its client has one.
+    /// Chance that a put is sent without a context although its client has read one.
     pub(crate) blind_puts: f64,
     /// Chance that a write uses a random earlier context instead of the latest one.
     pub(crate) stale_contexts: f64,
@@ -35,10 +35,11 @@ pub(crate) struct OperationMix {
     pub(crate) conditions: f64,
     /// Chance that an operation sets the `explain` option.
     pub(crate) explanations: f64,
-    /// Chance that an operation uses random quorums.
+    /// Chance that an operation uses randomly drawn read and write quorums.
     pub(crate) odd_quorums: f64,
-    /// Whether all other operations use `w` = 1 and `r` = `n` instead of majorities. The guarantees
-    /// are the same, but replicas diverge further and for longer, so reads have more to merge.
+    /// Whether operations without random quorums use `w` = 1 and `r` = `n` instead of majorities.
+    /// The guarantees are the same, but replicas diverge further and for longer, so reads have more
+    /// to merge.
     pub(crate) lopsided: bool,
     /// Whether all operations use `local_quorum`, which overrides the other quorum fields.
     pub(crate) is_local: bool,
@@ -47,7 +48,8 @@ pub(crate) struct OperationMix {
     pub(crate) has_named_quorums: bool,
     /// Chance that an operation needs responses from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
-    /// Chance that an operation sets the `sloppy` option, and chance that it sets it to true.
+    /// The chance that an operation has the `sloppy` option, and the chance that the option is then
+    /// true.
     pub(crate) sloppiness: (f64, f64),
     /// Chance that an operation drops the bucket.
     pub(crate) drops: f64,
@@ -62,7 +64,7 @@ pub(crate) struct OperationMix {
     /// Chance that a put has the condition `Unchanged`, so that its coordinator rejects it on
     /// finding a value that the client has not seen.
     pub(crate) exclusive: f64,
-    /// Chance that a put without a context sends an empty one, to keep all existing values.
+    /// Chance that a put sends an empty context instead of none, to keep all existing values.
     pub(crate) keeps: f64,
     /// Whether clients set `group_by` on the bucket. All keys then belong to one group.
     pub(crate) has_groups: bool,
@@ -129,7 +131,8 @@ impl OperationMix {
             (mix.odd_quorums, mix.ttls, mix.expires) = (0.0, 0.0, 0.0);
         }
         if profile.lifecycle {
-            // Sloppy writes prove little if several disks are lost.
+            // If several disks are lost, few guarantees hold for sloppy writes, so use mostly
+            // strict quorums.
             mix.sloppiness = (1.0, 0.3);
         }
         if mix.has_groups {

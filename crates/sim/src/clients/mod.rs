@@ -20,15 +20,15 @@ use crate::sessions::Session;
 
 pub(crate) use mix::OperationMix;
 
-/// The bucket of all simulated keys.
+/// The bucket of the register workload.
 pub(crate) const BUCKET: &str = "sim";
 /// Maximum difference between two clocks, in microseconds. It is much smaller than in a real
-/// cluster, so that nodes can delete expired values while a seed runs.
+/// cluster, so that nodes can delete expired values during a run.
 pub(crate) const SKEW_US: u64 = 1_500_000;
 /// The maximum request timeout, in milliseconds. It is much shorter than in a real cluster, so that
 /// tombstones are garbage-collected during a run.
 pub(crate) const TIMEOUT_MS_MAX: u32 = 3_000;
-/// Maximum TTL of a value that may expire while a seed runs, in milliseconds.
+/// Maximum TTL of a value that may expire during a run, in milliseconds.
 pub(crate) const TTL_MS_MAX: u64 = 30_000;
 /// A TTL that never elapses during a run, even if a clock is off by a year. In milliseconds.
 pub(crate) const YEARS_MS: u64 = 3 * 365 * 24 * 3_600_000;
@@ -36,7 +36,8 @@ pub(crate) const YEARS_MS: u64 = 3 * 365 * 24 * 3_600_000;
 pub(crate) const NOMINAL_N: usize = 3;
 /// The bucket's `group_by` separator.
 const GROUP_BY: &str = "-";
-/// Chance that an operation sets `group_by`. Nodes accept this only if it creates an empty bucket.
+/// Chance that an operation sets the bucket's `group_by`. Nodes accept such a request only if it
+/// creates an empty bucket.
 const REGROUPS: f64 = 0.03;
 
 /// The context and the values of a response.
@@ -45,7 +46,7 @@ struct ReadContext {
     context: Bytes,
     /// The values that the response returned or the client wrote. The context covers them.
     values: Vec<u64>,
-    /// The dots of these values, in the same order. The response to a put has no dots.
+    /// The dots of `values`, in the same order. Empty for the response to a put.
     dots: Vec<String>,
 }
 
@@ -113,8 +114,8 @@ pub(crate) struct Client {
     has_turned: bool,
     /// Whether the last response was "bucket not found". The client then creates the bucket again.
     lacks_bucket: bool,
-    /// The number of values that the operation writes after the first. Each counts as a put, with
-    /// the next operation id.
+    /// The number of additional values, if the operation in flight writes several. The history
+    /// records each as a separate put with the next operation id.
     pub(crate) extra_values: u64,
     /// The remaining writes of the operation in flight, if it is a batch.
     pub(crate) batch: Vec<Operation>,
@@ -200,7 +201,7 @@ impl Client {
         let mut ttl_ms = None;
         let mut expire = None;
         let (kind, seen, condition, request) = if regroups {
-            // Like a drop, this begins a new generation of the bucket.
+            // Like a bucket drop, setting `group_by` begins a new generation of the bucket.
             let group_by = if id == 0 || rng.random_bool(0.8) {
                 GROUP_BY.to_owned()
             } else {
@@ -289,7 +290,7 @@ impl Client {
             };
             let condition = self.draw_condition(&key, mix, rng);
             // A delete without a context may remove any value, which keeps the oracle from
-            // detecting lost values. In seeds without blind deletes, read the key instead.
+            // detecting lost values. In runs without blind deletes, read the key instead.
             if seen.is_none() && condition.is_none() && mix.blind_deletes == 0.0 {
                 (Kind::Get(Vec::new()), None, None, get)
             } else {
@@ -342,8 +343,8 @@ impl Client {
             if restores && condition.is_none() {
                 self.extra_values = rng.random_range(1..=3);
             } else if mix.exclusive > 0.0 && rng.random_bool(mix.exclusive) {
-                // The oracle does not treat this as a condition. The write reads nothing first, and
-                // its success proves nothing about other values.
+                // The oracle does not treat `Unchanged` as a condition, because the write reads
+                // nothing first, and its success proves nothing about other values.
                 unchanged = Some(protocol::Condition::Unchanged);
             }
             let values_put = (id..=id + self.extra_values).map(value);
@@ -534,7 +535,7 @@ impl Client {
         let ranges = (page.reverse, &page.start, &page.end);
         match (&listing.next, ranges) {
             (Some(next), _) => page.after = Some(next.clone()),
-            // The listing has two ranges, and this was the first.
+            // The listing is split into two key ranges, and the first one is complete.
             (None, (false, None, Some(end))) => {
                 (page.start, page.end, page.after) = (Some(end.clone()), None, None);
             }
@@ -542,7 +543,7 @@ impl Client {
                 (page.start, page.end, page.after) = (None, Some(start.clone()), None);
             }
             (None, (is_reverse, ..)) => {
-                // The history has the keys in ascending order.
+                // The history stores listed keys in ascending order.
                 if is_reverse {
                     keys.reverse();
                 }
@@ -661,7 +662,7 @@ impl Client {
                 if let Some(session) = &mut self.session
                     && rejection == Rejection::SessionNotSatisfied
                 {
-                    session.was_rejected();
+                    session.record_rejection();
                 }
                 Outcome::Fail
             }
@@ -687,7 +688,7 @@ impl Client {
         ops.extend(self.listing_to_gets(&op));
         if let (Some(session), Some(session_data)) = (&mut self.session, session_data) {
             for op in &ops {
-                session.took(op, session_data.clone(), found.as_deref());
+                session.record_response(op, session_data.clone(), found.as_deref());
             }
         }
         ops

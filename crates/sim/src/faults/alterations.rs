@@ -4,8 +4,8 @@
 //! Register clients then use only the quorums `1`, `quorum` and `all`. For every `n`, these
 //! intersect like 1, 2 and 3 of three replicas, which is how the oracle counts them.
 //!
-//! If a seed may lose disks or declare nodes dead, every layout keeps three replicas of each key.
-//! In other seeds, a keyspace may shrink to one replica, but every region keeps a node.
+//! If a run may lose disks or declare nodes dead, every layout keeps three replicas of each key.
+//! In other runs, a keyspace may shrink to one replica, but every region keeps a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,7 +102,8 @@ fn draw_replication(world: &mut World, nodes: &[NodeSpec]) -> Replication {
     }
 }
 
-/// Whether the layout has so many replicas that this seed's faults cannot destroy all of a key's.
+/// Whether the layout has enough replicas that this run's faults cannot destroy all replicas of a
+/// key.
 fn has_enough_replicas(world: &World, layout: &Layout, keyspaces: &[Keyspace]) -> bool {
     // A client may be creating a bucket in any region, and a bucket's last region cannot retire.
     let may_lose_regions = world.cluster.n == NOMINAL_N;

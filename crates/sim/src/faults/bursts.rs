@@ -15,7 +15,7 @@ const NEVER_US: u64 = 1 << 40;
 
 pub(crate) struct BurstFaults {
     rng: SharedRng,
-    /// The fault model of the seed, until it takes effect.
+    /// The run's fault model, which is held back until the buckets exist.
     deferred: Option<FaultModel>,
 }
 

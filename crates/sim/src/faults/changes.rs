@@ -15,7 +15,7 @@ use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 use crate::world::{CONNECTION_CHECK_US, World};
 
 pub(crate) struct LayoutChangeFault {
-    /// The mean time between two changes, in microseconds.
+    /// The mean time between two layout changes, in microseconds.
     gap_us: u64,
 }
 
@@ -126,7 +126,8 @@ impl LayoutChangeFault {
                 }
                 _ => continue,
             };
-            // Only an alteration may change the number of replicas, because of numeric quorums.
+            // Clients use numeric quorums, so only a keyspace alteration may change the number of
+            // replicas.
             if world.cluster.count_machines(members.keys()) < usize::from(world.profile.copies) {
                 continue;
             }
@@ -140,11 +141,11 @@ impl LayoutChangeFault {
                 continue;
             };
             // A removed member may also be declared dead, although it may still be running and
-            // learn of this only later. Seeds in which disks lose data never do this, because two
+            // learn of this only later. Runs in which disks lose data never do this, because two
             // replicas could then be lost.
             let mut dead = BTreeSet::new();
             let removed = inside.iter().find(|i| !members.contains_key(i));
-            // A linearizable bucket must keep a majority.
+            // A linearizable bucket must keep a majority of its replicas.
             let has_enough = !world.profile.linearizable || world.fault_log.losses.is_empty();
             if let Some(removed) = removed
                 && world.scope.may_declare_dead

@@ -12,17 +12,17 @@ use crate::world::World;
 use crate::world::actors::{Fault, Observation};
 use crate::world::events::Event;
 
-/// The maximum number of cold reads per input. It is not zero, because some rows cannot be
-/// predicted for prefetching.
+/// The maximum number of rows that a node may read per input without prefetching them. It is not
+/// zero, because the node cannot predict all rows that it needs.
 const COLD_READS_MAX: u64 = 8;
 
 /// How long after reading a row a node may read it again without a prefetch, when it resumes work.
 /// In microseconds.
 const RECENT_US: u64 = 10_000_000;
 
-/// The slow disks of a seed.
+/// Simulates slow disks, whose rows must be prefetched.
 pub(crate) struct ColdReadFault {
-    /// A separate random stream, so that seeds without slow disks are unaffected.
+    /// A separate random stream, so that runs without slow disks are unaffected.
     rng: ChaCha12Rng,
     /// The maximum prefetch latency in microseconds, unless the disk hangs.
     read_us_max: u64,
@@ -32,17 +32,19 @@ pub(crate) struct ColdReadFault {
     hang: f64,
     /// The only node whose disk may hang. `None` if all may.
     hanging_node: Option<usize>,
-    /// The disk's cold reads and its last pending ticket before the current input.
+    /// The disk's cold read count before the current input.
     reads_before: u64,
+    /// The disk's last pending prefetch ticket before the current input.
     last_ticket: Option<u64>,
-    /// When the caches were last aged.
+    /// When the cached rows of all disks were last aged, which happens every [`RECENT_US`].
     aged_at: u64,
     /// The highest number of cold reads for one input, with the node and the time.
     most: (u64, usize, u64),
 }
 
 impl ColdReadFault {
-    /// Three seeds in ten have slow disks. If there are no other faults, only one disk may hang.
+    /// Draws the fault. Three runs in ten have slow disks. If there are no other faults, only one
+    /// disk may hang.
     pub(crate) fn draw(seed: u64, profile: &Profile, has_no_faults: bool) -> Option<Self> {
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
         rng.set_stream(9);
@@ -68,7 +70,7 @@ impl ColdReadFault {
         self.read_us_max > 10_000
     }
 
-    /// Returns the maximum time that a request is parked, in microseconds.
+    /// Returns the maximum time that a request waits for disk reads, in microseconds.
     pub(crate) fn wait_us_max(&self) -> u64 {
         self.read_us_max + if self.hang > 0.0 { FAULT_US_MAX } else { 0 }
     }
@@ -90,7 +92,8 @@ impl ColdReadFault {
             .node
             .as_ref()
             .is_some_and(|node| node.in_flight() > 0);
-        // Other work may have read the rows of a waiting step, which makes them evictable.
+        // A background task may be waiting with prefetched tombstone rows. Other work may have read
+        // those rows meanwhile, which makes them evictable.
         let resumes = matches!(input, Input::Wake)
             && world.cluster.hosts[i]
                 .node
@@ -108,7 +111,8 @@ impl ColdReadFault {
         self.last_ticket = disk.pending_tickets().last().copied();
     }
 
-    /// Counts the cold reads of an input, and schedules the completion of its new tickets.
+    /// Counts the cold reads of an input, and schedules the completion of the prefetches that it
+    /// started.
     fn end_cold_reads(&mut self, world: &mut World, node: usize) {
         let host = &world.cluster.hosts[node];
         let now = world.now;

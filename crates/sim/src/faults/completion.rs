@@ -35,11 +35,13 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
     // Operators may have set the throttle a moment ago. Wait until those requests have arrived,
     // so that they do not overwrite the setting below.
     world.run_for(CONNECTION_CHECK_US);
-    // At the lowest throttle that a seed can draw, the changes would not complete in time.
+    // Raise the bootstrap throttle. At the lowest value that a run can draw, the layout changes
+    // would not complete in time.
     for node in 0..world.cluster.hosts.len() {
         set_throttle(world, node, Some(FINISHING_THROTTLE));
     }
-    // Records cross a slow link twice: in the stream, and in the exchanges that follow it.
+    // Records cross a slow link twice: in the bootstrap stream, and in the anti-entropy exchanges
+    // that follow it.
     let until = world.now + world.extend_for_slow_links(CHANGE_US) + world.extend_for_slow_links(0);
     if world.fault_log.disaster.is_some() {
         force_layouts(world, until);

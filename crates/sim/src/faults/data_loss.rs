@@ -16,7 +16,7 @@ use crate::record_rows::Head;
 use crate::world::World;
 use crate::world::events::Event;
 
-/// Minimum age of the copy that replaces a node's directory, in microseconds.
+/// Minimum age of the disk copy to which a node is rolled back, in microseconds.
 const COPY_US_MIN: u64 = 300_000;
 
 /// Replaces disks with empty ones or with earlier copies.
@@ -93,7 +93,7 @@ impl DiskReplacer {
                     .cluster
                     .peek(*i, &disk)
                     .inspect()
-                    .commits_known_of(NodeId(victim as u64))
+                    .highest_known_commit(NodeId(victim as u64))
                     > old_commits
             });
         if world.now < copied_at + COPY_US_MIN || !is_detectable || !may_lose_data(world, victim) {
@@ -163,7 +163,8 @@ impl Corruptor {
             })
             .collect();
         if world.profile.collections {
-            // There are few keys, so do not spend their only fault on a small record.
+            // Each key is damaged at most once and this profile has few keys, so damage only large
+            // records.
             records.retain(|(row, _)| Head::peek(&disk, row).is_some());
         }
         let Some((record_row, key)) = records.choose(&mut world.rng).cloned() else {
@@ -205,9 +206,9 @@ impl Corruptor {
     }
 }
 
-/// Corrupts or deletes a small record's row, or a large record's head, snapshot or both. The record
-/// cache may hide a damaged snapshot until the next scrub, so callers must never damage another
-/// replica of the key.
+/// Corrupts or deletes a small record's row, or a large record's head row, snapshot row or both.
+/// The record cache may hide a damaged snapshot until the next scrub, so callers must never damage
+/// another replica of the key.
 fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) {
     use Family::{Records, Snapshots};
     let host = &world.cluster.hosts[victim];

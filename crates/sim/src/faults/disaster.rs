@@ -26,7 +26,7 @@ pub(crate) fn destroy_random_nodes(world: &mut World) -> bool {
     let is_dead = |id: NodeId| {
         world
             .cluster
-            .running()
+            .running_nodes()
             .any(|node| node.layouts().is_dead(id))
     };
     let members: BTreeSet<usize> = layouts
@@ -75,16 +75,20 @@ pub(crate) fn destroy_random_nodes(world: &mut World) -> bool {
 pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_data: &[usize]) {
     let layouts = world.cluster.layouts();
     let is_lost = |replica: &&usize| gone.contains(replica) || without_data.contains(replica);
-    let keys = world.actors.keys_in(BUCKET).into_iter().filter(|key| {
-        let partition = world
-            .cluster
-            .settled_layout
-            .partition_of(BUCKET, key.as_bytes());
-        layouts.iter().any(|layout| {
-            let replicas = world.cluster.replicas_in(layout, partition);
-            replicas.iter().filter(is_lost).count() > replicas.len() / 2
-        })
-    });
+    let keys = world
+        .actors
+        .keys_in_bucket(BUCKET)
+        .into_iter()
+        .filter(|key| {
+            let partition = world
+                .cluster
+                .settled_layout
+                .partition_of(BUCKET, key.as_bytes());
+            layouts.iter().any(|layout| {
+                let replicas = world.cluster.replicas_in_layout(layout, partition);
+                replicas.iter().filter(is_lost).count() > replicas.len() / 2
+            })
+        });
     let at = world.now;
     let keys = keys.collect();
     world.fault_log.disaster = Some(MultiNodeLoss::new(at, keys));

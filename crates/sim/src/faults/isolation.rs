@@ -7,8 +7,8 @@ use crate::world::World;
 use crate::world::actors::Fault;
 use crate::world::events::Event;
 
-/// An isolation that begins during the first burst of increments, and ends during or after the
-/// second.
+/// Cuts off one node from the first burst of counter increments until during or after the second
+/// burst.
 pub(crate) struct LongIsolationFault;
 
 impl Fault for LongIsolationFault {

@@ -28,7 +28,7 @@ const SECOND: [usize; 3] = [3, 4, 5];
 struct Change {
     version: u64,
     members: Vec<usize>,
-    /// The owner that the change declares dead.
+    /// The write owner that this change declares dead, although it keeps running.
     zombie: Option<usize>,
 }
 
@@ -66,7 +66,7 @@ impl Change {
 
     fn replace_owner(world: &World) -> Self {
         let layout = world.cluster.layouts().pop().expect("there is a layout");
-        let mut members = world.cluster.replicas_in(&layout, Partition(0));
+        let mut members = world.cluster.replicas_in_layout(&layout, Partition(0));
         let zombie = Some(members.remove(0));
         let has_own_machine =
             |node: &usize| world.cluster.count_machines(members.iter().chain([node])) == 3;
@@ -110,8 +110,8 @@ impl Change {
 }
 
 impl ReplicaMoveFault {
-    /// Takes the next step, and schedules the following one.
-    fn step(&mut self, world: &mut World) {
+    /// Takes the next step of the operator's script, and schedules the following one.
+    fn run_next_step(&mut self, world: &mut World) {
         let is_idle = !world.actors.needs(ActorRequirement::TimeToDrain);
         if let Some(change) = self.change.take_if(|change| change.is_complete(world)) {
             self.pauses_clients = false;
@@ -156,14 +156,14 @@ impl Fault for ReplicaMoveFault {
         if self.ends_at.is_some_and(|at| at <= world.now) {
             world.publish(Observation::SyncPoint(SyncPoint::Deadline));
         } else if !world.healing {
-            self.step(world);
+            self.run_next_step(world);
         }
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         if let Observation::SyncPoint(SyncPoint::Inject { ends_at }) = observation {
             self.ends_at = Some(ends_at);
-            self.step(world);
+            self.run_next_step(world);
         }
     }
 

@@ -41,7 +41,7 @@ impl RandomFaults {
             return;
         };
         let nodes = world.cluster.hosts.len();
-        let mut targets = world.cluster.installed();
+        let mut targets = world.cluster.installed_nodes();
         if let [only] = targets[..] {
             // A link needs two ends.
             targets.push((only + 1) % nodes);
@@ -221,7 +221,7 @@ impl RandomFaults {
                     && !world.cluster.hosts[victim].paused
                     && world.network.reset(victim, other)
                 {
-                    world.input(victim, Input::Down(NodeId(other as u64)));
+                    world.handle_input(victim, Input::Down(NodeId(other as u64)));
                 }
                 "reset"
             }

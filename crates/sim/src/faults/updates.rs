@@ -30,13 +30,13 @@ const FORGETFUL_LEVELS: FeatureLevels = &[
         ..TEST_FEATURE_LEVELS[1]
     },
 ];
-/// The mean time between two steps of the operators, in microseconds.
+/// The mean time between two operator actions, in microseconds.
 const STEP_US: u64 = 1_000_000;
 /// How long nodes take to connect after a start.
 const CONNECT_US: u64 = 2_000_000;
 /// The time limit for raising the feature level after healing, excluding layout changes.
 const UPGRADE_US: u64 = 90_000_000;
-/// The bucket that needs the new level.
+/// The bucket that requires the new feature level.
 const NEW_BUCKET: &str = "sessions";
 
 pub(crate) struct RollingUpgradeFault;
@@ -200,7 +200,8 @@ fn switch_version(world: &mut World, i: usize) {
     if !world.healing {
         world.count("other version");
     }
-    // A fault does not observe the node starts that it causes, so choose the version here.
+    // An actor receives no observations while it runs, so this fault misses the node's `Starting`
+    // event. Choose the version here instead.
     choose_version(world, i);
     world.start(i);
 }
@@ -211,7 +212,7 @@ fn switch_version(world: &mut World, i: usize) {
 fn choose_version(world: &mut World, i: usize) {
     let has_new_level = world
         .cluster
-        .running()
+        .running_nodes()
         .any(|node| node.layouts().current.feature_level() > 1);
     if can_run_old_version(world, i) {
         if has_new_level && world.rng.random_bool(0.5) {
@@ -276,6 +277,6 @@ fn check_versions(world: &mut World) {
 fn has_new_level(world: &World) -> bool {
     world
         .cluster
-        .running()
+        .running_nodes()
         .all(|node| node.layouts().current.feature_level() == 2)
 }

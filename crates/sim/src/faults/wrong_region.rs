@@ -9,7 +9,8 @@ use crate::world::actors::Fault;
 /// The time within which all nodes detect a clock jump, a partition or a restart, in microseconds.
 const NOTICE_US: u64 = 4_000_000;
 
-/// Runs its whole script in [`Fault::start`], so it must be the last fault of a run.
+/// Makes the clocks of a whole region jump. The entire script runs in [`Fault::start`], so this
+/// must be the last fault of a run.
 pub(crate) struct RegionClockJumpFault;
 
 impl Fault for RegionClockJumpFault {
@@ -48,8 +49,8 @@ fn run_clock_jump_round(world: &mut World) {
             .iter()
             .filter(|other| **other == is_wrong[i])
             .count();
-        // Half of the nodes were a minority if one of them crashed before the partition was
-        // detected.
+        // With an even split, the nodes with wrong clocks may still have been outvoted, if one of
+        // them crashed before the partition was detected.
         let is_ambiguous = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
         (!is_ambiguous).then_some(2 * side < is_wrong.len())
     };

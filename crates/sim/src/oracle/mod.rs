@@ -195,7 +195,7 @@ fn has_expired(put: &Operation, at: u64) -> bool {
 struct Session {
     /// The values that the session has written or read.
     seen: BTreeSet<u64>,
-    /// The values that the session had removed or seen replaced.
+    /// The values that the session has removed or seen replaced.
     removed: BTreeSet<u64>,
 }
 
@@ -354,9 +354,9 @@ impl<'a> KeyChecker<'a> {
         saw || named || dropped || self.must_have_found(op, put)
     }
 
-    /// Whether the bucket may have been dropped between `put` and a later read-then-remove write
-    /// `op`. That write may then have missed the put, while a replica unaware of the drop still
-    /// returns its value.
+    /// Whether the bucket may have been dropped between `put` and `op`, a later write that removes
+    /// the values it reads. `op` may then have missed the put, while a replica unaware of the drop
+    /// still returns the put's value.
     fn may_be_of_another_generation(&self, op: &Operation, put: &Operation) -> bool {
         let saw = op.seen.as_ref().is_some_and(|s| s.contains(&put.id));
         let is_between = |drop: &&Operation| {

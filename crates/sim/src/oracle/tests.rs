@@ -44,25 +44,25 @@ fn with_unknown_outcome(mut op: Operation) -> Operation {
     op
 }
 
-fn violations_of(history: &[Operation], at_rest: &[u64]) -> Vec<String> {
+fn find_violations(history: &[Operation], at_rest: &[u64]) -> Vec<String> {
     check_key("k", 3, history, at_rest)
 }
 
 #[test]
 fn a_lost_put_is_detected() {
     let history = [op(0, Kind::Put, None, 0..1)];
-    assert_eq!(violations_of(&history, &[0]), Vec::<String>::new());
-    assert!(violations_of(&history, &[])[0].contains("is lost"));
+    assert_eq!(find_violations(&history, &[0]), Vec::<String>::new());
+    assert!(find_violations(&history, &[])[0].contains("is lost"));
 }
 
 #[test]
 fn a_put_may_be_replaced_by_one_with_an_unknown_outcome() {
     let second = with_unknown_outcome(op(1, Kind::Put, Some(&[0]), 2..3));
     let history = [op(0, Kind::Put, None, 0..1), second];
-    assert_eq!(violations_of(&history, &[1]), Vec::<String>::new());
-    assert_eq!(violations_of(&history, &[0]), Vec::<String>::new());
-    assert!(violations_of(&history, &[])[0].contains("put 0 was acknowledged and is lost"));
-    assert!(violations_of(&history, &[0, 1])[0].contains("beside"));
+    assert_eq!(find_violations(&history, &[1]), Vec::<String>::new());
+    assert_eq!(find_violations(&history, &[0]), Vec::<String>::new());
+    assert!(find_violations(&history, &[])[0].contains("put 0 was acknowledged and is lost"));
+    assert!(find_violations(&history, &[0, 1])[0].contains("beside"));
 }
 
 #[test]
@@ -72,12 +72,12 @@ fn an_expired_value_must_disappear_within_the_clock_skew() {
         ..op(0, Kind::Put, None, 0..1)
     };
     let get = |values: &[u64], times| op(9, Kind::Get(values.to_vec()), None, times);
-    let check_with_no_values = |history: &[Operation]| violations_of(history, &[]);
+    let check_with_no_values = |history: &[Operation]| find_violations(history, &[]);
     assert_eq!(
         check_with_no_values(&[expiring_put()]),
         Vec::<String>::new()
     );
-    assert!(violations_of(&[expiring_put()], &[0])[0].contains("has expired"));
+    assert!(find_violations(&[expiring_put()], &[0])[0].contains("has expired"));
     assert!(
         check_with_no_values(&[expiring_put(), get(&[], 8..9)])[0].contains("acknowledged before")
     );
@@ -103,15 +103,15 @@ fn an_expired_value_must_disappear_within_the_clock_skew() {
         check_with_no_values(&[over.clone(), first()]),
         Vec::<String>::new()
     );
-    assert!(!violations_of(&[over, first()], &[1]).is_empty());
+    assert!(!find_violations(&[over, first()], &[1]).is_empty());
     // A conditional put may find the key absent, and need not have removed the expired value.
     let create = || with_condition(Condition::Absent, op(2, Kind::Put, None, 11..12));
     assert_eq!(
-        violations_of(&[expiring_put(), create()], &[2]),
+        find_violations(&[expiring_put(), create()], &[2]),
         Vec::<String>::new()
     );
     let early = with_condition(Condition::Absent, op(2, Kind::Put, None, 8..9));
-    assert!(violations_of(&[expiring_put(), early], &[2])[0].contains("is all there is"));
+    assert!(find_violations(&[expiring_put(), early], &[2])[0].contains("is all there is"));
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn a_value_that_a_get_has_returned_must_not_be_lost() {
             op(3, Kind::Delete, Some(&[1]), 6..7),
         ]
     };
-    assert_eq!(violations_of(&history(&[1]), &[]), Vec::<String>::new());
-    assert!(violations_of(&history(&[1]), &[0])[0].contains("operation 1 removed it"));
+    assert_eq!(find_violations(&history(&[1]), &[]), Vec::<String>::new());
+    assert!(find_violations(&history(&[1]), &[0])[0].contains("operation 1 removed it"));
 }
 
 #[test]
@@ -171,8 +171,8 @@ fn a_removed_value_must_not_come_back() {
         op(0, Kind::Put, None, 0..1),
         op(1, Kind::Delete, Some(&[0]), 2..3),
     ];
-    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
-    assert!(violations_of(&history, &[0])[0].contains("removed it"));
+    assert_eq!(find_violations(&history, &[]), Vec::<String>::new());
+    assert!(find_violations(&history, &[0])[0].contains("removed it"));
 }
 
 #[test]
@@ -182,9 +182,15 @@ fn a_strict_get_must_show_acknowledged_values() {
         get.strict.1 = r;
         [op(0, Kind::Put, None, 0..1), get]
     };
-    assert_eq!(violations_of(&history(&[0], 2), &[0]), Vec::<String>::new());
-    assert!(violations_of(&history(&[], 2), &[0])[0].contains("strict get 1"));
-    assert_eq!(violations_of(&history(&[], 1), &[0]), Vec::<String>::new());
+    assert_eq!(
+        find_violations(&history(&[0], 2), &[0]),
+        Vec::<String>::new()
+    );
+    assert!(find_violations(&history(&[], 2), &[0])[0].contains("strict get 1"));
+    assert_eq!(
+        find_violations(&history(&[], 1), &[0]),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
@@ -198,8 +204,8 @@ fn a_strict_get_must_not_show_removed_values() {
             get,
         ]
     };
-    assert!(violations_of(&history(2), &[])[0].contains("had removed it before"));
-    assert_eq!(violations_of(&history(1), &[]), Vec::<String>::new());
+    assert!(find_violations(&history(2), &[])[0].contains("had removed it before"));
+    assert_eq!(find_violations(&history(1), &[]), Vec::<String>::new());
 }
 
 #[test]
@@ -214,15 +220,18 @@ fn a_drop_removes_earlier_values_and_no_later_ones() {
     let put = |id, times| op(id, Kind::Put, None, times);
     let history =
         |returned: &[u64], r| [put(0, 0..1), drop.clone(), put(2, 4..5), get(returned, r)];
-    assert_eq!(violations_of(&history(&[2], 2), &[2]), Vec::<String>::new());
-    assert!(violations_of(&history(&[2], 2), &[0, 2])[0].contains("operation 1 removed it"));
-    assert!(
-        violations_of(&history(&[2], 2), &[])[0].contains("put 2 was acknowledged and is lost")
+    assert_eq!(
+        find_violations(&history(&[2], 2), &[2]),
+        Vec::<String>::new()
     );
-    assert!(violations_of(&history(&[0, 2], 2), &[2])[0].contains("had removed it before"));
+    assert!(find_violations(&history(&[2], 2), &[0, 2])[0].contains("operation 1 removed it"));
+    assert!(
+        find_violations(&history(&[2], 2), &[])[0].contains("put 2 was acknowledged and is lost")
+    );
+    assert!(find_violations(&history(&[0, 2], 2), &[2])[0].contains("had removed it before"));
     // One replica may be unaware of the drop.
     assert_eq!(
-        violations_of(&history(&[0, 2], 1), &[2]),
+        find_violations(&history(&[0, 2], 1), &[2]),
         Vec::<String>::new()
     );
     // Such a replica also misses a delete that finds nothing in the next generation, regardless of
@@ -230,29 +239,29 @@ fn a_drop_removes_earlier_values_and_no_later_ones() {
     let mut delete = op(2, Kind::Delete, None, 4..5);
     delete.strict = (3, 2);
     let history = [put(0, 0..1), drop.clone(), delete, get(&[0], 1)];
-    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
+    assert_eq!(find_violations(&history, &[]), Vec::<String>::new());
     let [first, _, delete, get] = history;
-    assert!(violations_of(&[first, delete, get], &[])[0].contains("had removed it before"));
+    assert!(find_violations(&[first, delete, get], &[])[0].contains("had removed it before"));
     // If most nodes that knew of the drop are permanently lost, it can take effect again until the
     // survivors learn of it.
     let mut fragile = drop.clone();
     fragile.fragile = true;
     assert_eq!(
-        violations_of(&[fragile, put(2, 4..5)], &[]),
+        find_violations(&[fragile, put(2, 4..5)], &[]),
         Vec::<String>::new()
     );
     // A put that overlaps in time with the drop may have come before or after it.
     let history = [put(0, 0..3), drop.clone()];
-    assert_eq!(violations_of(&history, &[0]), Vec::<String>::new());
-    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
+    assert_eq!(find_violations(&history, &[0]), Vec::<String>::new());
+    assert_eq!(find_violations(&history, &[]), Vec::<String>::new());
 }
 
 #[test]
 fn a_delete_without_context_removes_every_value_in_its_read_quorum() {
     let delete = op(1, Kind::Delete, None, 2..3);
     let history = [op(0, Kind::Put, None, 0..1), delete];
-    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
-    assert!(violations_of(&history, &[0])[0].contains("removed it"));
+    assert_eq!(find_violations(&history, &[]), Vec::<String>::new());
+    assert!(find_violations(&history, &[0])[0].contains("removed it"));
 }
 
 #[test]
@@ -261,11 +270,11 @@ fn an_if_absent_put_must_fail_if_the_key_has_a_value() {
     let first = || op(0, Kind::Put, None, 0..1);
     // Two concurrent puts may both find the key absent.
     assert_eq!(
-        violations_of(&[first(), create(0..3)], &[0, 1]),
+        find_violations(&[first(), create(0..3)], &[0, 1]),
         Vec::<String>::new()
     );
-    assert!(violations_of(&[first(), create(2..3)], &[1])[0].contains("is lost"));
-    let both = violations_of(&[first(), create(2..3)], &[0, 1]);
+    assert!(find_violations(&[first(), create(2..3)], &[1])[0].contains("is lost"));
+    let both = find_violations(&[first(), create(2..3)], &[0, 1]);
     assert!(
         both.iter().any(|v| v.contains("is all there is")),
         "{both:?}"
@@ -273,16 +282,16 @@ fn an_if_absent_put_must_fail_if_the_key_has_a_value() {
     // The value may be gone if it was deleted earlier, but must not then appear beside the new one.
     let removed = || with_unknown_outcome(op(2, Kind::Delete, Some(&[0]), 1..2));
     let history = [first(), create(4..5), removed()];
-    assert_eq!(violations_of(&history, &[1]), Vec::<String>::new());
-    assert!(violations_of(&history, &[0, 1])[0].contains("removed it"));
+    assert_eq!(find_violations(&history, &[1]), Vec::<String>::new());
+    assert!(find_violations(&history, &[0, 1])[0].contains("removed it"));
     // A later put that has seen only the new value does not explain the loss of the first.
     let later = op(2, Kind::Put, Some(&[1]), 6..7);
-    assert!(!violations_of(&[first(), create(2..3), later], &[2]).is_empty());
+    assert!(!find_violations(&[first(), create(2..3), later], &[2]).is_empty());
     // A read quorum that need not overlap with the put's replicas proves nothing.
     let mut alone = create(2..3);
     alone.strict = (2, 1);
     assert_eq!(
-        violations_of(&[first(), alone], &[0, 1]),
+        find_violations(&[first(), alone], &[0, 1]),
         Vec::<String>::new()
     );
 }
@@ -296,16 +305,21 @@ fn a_condition_on_one_value_permits_only_its_removal() {
             with_condition(Condition::One(named.to_vec()), op(2, Kind::Put, None, 0..3)),
         ]
     };
-    assert_eq!(violations_of(&history(&[0]), &[1, 2]), Vec::<String>::new());
-    assert!(violations_of(&history(&[0]), &[2])[0].contains("put 1 was acknowledged and is lost"));
-    assert!(violations_of(&history(&[0]), &[0, 1, 2])[0].contains("removed it"));
+    assert_eq!(
+        find_violations(&history(&[0]), &[1, 2]),
+        Vec::<String>::new()
+    );
+    assert!(
+        find_violations(&history(&[0]), &[2])[0].contains("put 1 was acknowledged and is lost")
+    );
+    assert!(find_violations(&history(&[0]), &[0, 1, 2])[0].contains("removed it"));
     // If the condition names both values, the put may have found either.
     assert_eq!(
-        violations_of(&history(&[0, 1]), &[0, 2]),
+        find_violations(&history(&[0, 1]), &[0, 2]),
         Vec::<String>::new()
     );
     assert_eq!(
-        violations_of(&history(&[0, 1]), &[1, 2]),
+        find_violations(&history(&[0, 1]), &[1, 2]),
         Vec::<String>::new()
     );
 }
@@ -315,36 +329,36 @@ fn an_if_present_put_removes_the_values_it_found() {
     let replace = |times| with_condition(Condition::Present, op(1, Kind::Put, None, times));
     let first = || op(0, Kind::Put, None, 0..1);
     assert_eq!(
-        violations_of(&[first(), replace(2..3)], &[1]),
+        find_violations(&[first(), replace(2..3)], &[1]),
         Vec::<String>::new()
     );
-    assert!(!violations_of(&[first(), replace(2..3)], &[0, 1]).is_empty());
+    assert!(!find_violations(&[first(), replace(2..3)], &[0, 1]).is_empty());
     assert_eq!(
-        violations_of(&[first(), replace(0..3)], &[0, 1]),
+        find_violations(&[first(), replace(0..3)], &[0, 1]),
         Vec::<String>::new()
     );
-    assert!(violations_of(&[replace(0..3)], &[1])[0].contains("nobody had put any"));
+    assert!(find_violations(&[replace(0..3)], &[1])[0].contains("nobody had put any"));
     // A write of unknown outcome may take effect after its client has given up.
     let late = [
         op(0, Kind::Put, None, 4..5),
         with_unknown_outcome(replace(2..3)),
     ];
-    assert_eq!(violations_of(&late, &[1]), Vec::<String>::new());
+    assert_eq!(find_violations(&late, &[1]), Vec::<String>::new());
 }
 
 #[test]
 fn a_failed_condition_must_really_be_false() {
     let put = |id, condition| rejected(with_condition(condition, op(id, Kind::Put, None, 2..3)));
     let first = || op(0, Kind::Put, None, 0..1);
-    let absent = violations_of(&[first(), put(1, Condition::Present)], &[0]);
+    let absent = find_violations(&[first(), put(1, Condition::Present)], &[0]);
     assert!(absent[0].contains("[] is all there is"), "{absent:?}");
-    assert!(violations_of(&[put(1, Condition::Absent)], &[])[0].contains("nobody had put any"));
+    assert!(find_violations(&[put(1, Condition::Absent)], &[])[0].contains("nobody had put any"));
     assert_eq!(
-        violations_of(&[first(), put(1, Condition::Absent)], &[0]),
+        find_violations(&[first(), put(1, Condition::Absent)], &[0]),
         Vec::<String>::new()
     );
     assert_eq!(
-        violations_of(&[put(1, Condition::Present)], &[]),
+        find_violations(&[put(1, Condition::Present)], &[]),
         Vec::<String>::new()
     );
 }

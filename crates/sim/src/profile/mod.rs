@@ -1,4 +1,4 @@
-//! Profiles: which faults may happen in a seed, and how much work clients do.
+//! Profiles: which faults may happen in a simulation run, and how much work clients do.
 
 mod mutant;
 
@@ -7,23 +7,24 @@ use std::str::FromStr;
 pub use self::mutant::Mutant;
 use crate::focus::TargetScenario;
 
-/// Which faults may happen in a seed, and how much work clients do. Each seed draws its own subset
-/// of the faults (swarm testing: Groce et al., 2012), because enabling every fault at once masks
-/// failures that a single fault reveals.
+/// Which faults may happen in a simulation run, and how much work clients do. Each run draws its
+/// own subset of the faults (swarm testing: Groce et al., 2012), because enabling every fault at
+/// once masks failures that a single fault reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
     /// The name by which the profile is selected.
     pub name: &'static str,
     /// Whether faults happen at all.
     pub faults: bool,
-    /// Whether disks lose data in every seed. Otherwise they do in half of the seeds.
+    /// Whether disks lose data in every run. Otherwise they do in half of the runs.
     pub losses: bool,
     /// Whether operators change the layout.
     pub changes: bool,
     /// Whether layout changes also alter keyspace replication. With a single region, only some
-    /// seeds do.
+    /// runs do.
     pub alterations: bool,
-    /// Whether the only workload contends for keys from all regions, and must never fail.
+    /// Whether the only workload is clients in all regions that race to create keys while the home
+    /// region moves. No request may fail.
     pub home_moves: bool,
     /// Whether operators upgrade nodes to a version with a new feature level, and downgrade them.
     pub updates: bool,
@@ -36,13 +37,14 @@ pub struct Profile {
     pub pauses: bool,
     /// Whether CPU, disk and link capacity are limited, and a client overloads the cluster.
     pub overload: bool,
-    /// Whether all clients use linearizable buckets. Each seed then draws its own regions,
+    /// Whether all clients use linearizable buckets. Each run then draws its own regions,
     /// replication factor and nodes, and whether the layout changes.
     pub linearizable: bool,
     /// Whether one link is cut or a minority crashes, while linearizable clients must make
     /// progress.
     pub cuts: bool,
-    /// Whether an operator moves all linearizable replicas, and then declares the owner dead.
+    /// Whether an operator moves all replicas of the linearizable buckets, and then declares their
+    /// write owner dead.
     pub moves: bool,
     /// Whether one replica is degraded, and conditional puts must succeed within ten seconds.
     pub degraded: bool,
@@ -51,8 +53,8 @@ pub struct Profile {
     pub lifecycle: bool,
     /// Whether clients compete for a lock during a `lifecycle` run.
     pub lifecycle_locks: bool,
-    /// Whether each seed takes its cluster from another profile, and combines features that those
-    /// profiles keep apart.
+    /// Whether each run takes its cluster from another profile, and combines features that the
+    /// other profiles test separately.
     pub mixed: bool,
     /// Whether the only workload is that of large collections.
     pub collections: bool,
@@ -72,16 +74,16 @@ pub struct Profile {
     pub spares: usize,
     /// The number of partitions.
     pub partitions: u16,
-    /// The minimum and maximum number of operations of a seed.
+    /// The minimum and maximum number of client operations per run.
     pub operations: (u32, u32),
-    /// Replaces the random faults and workloads.
+    /// A directed scenario that replaces the random faults and workloads.
     pub focus: Option<TargetScenario>,
     /// A deliberate defect, to check that the simulator finds it.
     pub mutant: Option<Mutant>,
 }
 
 impl Profile {
-    /// All faults, and a few hundred operations. A seed takes about a minute of virtual time.
+    /// All faults, and a few hundred operations. A run takes about a minute of virtual time.
     pub const SHORT: Profile = Profile {
         name: "short",
         faults: true,
@@ -120,7 +122,7 @@ impl Profile {
         operations: (1_000, 4_000),
         ..Profile::SHORT
     };
-    /// All faults, and disks lose data in every seed. This finds failures that are rare in the
+    /// All faults, and disks lose data in every run. This finds failures that are rare in the
     /// other profiles.
     pub const LOSSES: Profile = Profile {
         name: "losses",
@@ -128,7 +130,7 @@ impl Profile {
         ..Profile::SHORT
     };
     /// Point operations on sets, maps and Redis collections with tens of items, under all faults.
-    /// The faults are frequent, and the seeds are short.
+    /// The faults are frequent, and the runs are short.
     pub const COLLECTIONS: Profile = Profile {
         name: "collections",
         collections: true,
@@ -145,7 +147,7 @@ impl Profile {
         ..Profile::COLLECTIONS
     };
     /// Increments, retries and resets of a few counters and maps of counters, under all faults. A
-    /// quarter of the seeds have two regions.
+    /// quarter of the runs have two regions.
     pub const COUNTERS: Profile = Profile {
         name: "counters",
         counters: true,
@@ -154,7 +156,7 @@ impl Profile {
         ..Profile::SHORT
     };
     /// All faults, with frequent layout changes: joins, leaves, replacements and weight changes. In
-    /// some seeds, operators also raise and lower `n`.
+    /// some runs, operators also raise and lower `n`.
     pub const CHANGES: Profile = Profile {
         name: "changes",
         changes: true,
@@ -189,7 +191,7 @@ impl Profile {
         ..Profile::CHANGES.without_alterations()
     };
     /// Like [`Profile::MOVES`], with rolling restarts, so a key's first replica changes often.
-    /// Every seed has Redis clients, whose results must remain exact.
+    /// Every run has Redis clients, whose results must remain exact.
     pub const RESTARTS: Profile = Profile {
         name: "restarts",
         restarts: true,
@@ -208,7 +210,7 @@ impl Profile {
         nodes: (7, 10),
         ..Profile::CHANGES.without_alterations()
     };
-    /// Like [`Profile::CHANGES`], but with a hundred nodes. A seed takes a minute or two of real
+    /// Like [`Profile::CHANGES`], but with a hundred nodes. A run takes a minute or two of real
     /// time.
     pub const CROWD: Profile = Profile {
         name: "crowd",
@@ -274,8 +276,8 @@ impl Profile {
         operations: (100, 200),
         ..Profile::CHANGES
     };
-    /// Linearizable buckets under all faults that they must survive. A seed has three or five
-    /// replicas, in one or three regions. In some seeds, operators alter their keyspace.
+    /// Linearizable buckets under all faults that they must survive. A run has three or five
+    /// replicas, in one or three regions. In some runs, operators alter the buckets' keyspace.
     pub const LINEARIZABLE: Profile = Profile {
         name: "linearizable",
         linearizable: true,
@@ -448,13 +450,13 @@ impl Profile {
         }
     }
 
-    /// Whether this is `alterations`, `home-moves` or `lifecycle`, whose seeds have few clients and
+    /// Whether this is `alterations`, `home-moves` or `lifecycle`, whose runs have few clients and
     /// a short final phase.
     pub(crate) fn targets_alterations(&self) -> bool {
         self.alters_regions() && !self.mixed
     }
 
-    /// Whether the only workload is collections or counters. Such seeds are short, with frequent
+    /// Whether the only workload is collections or counters. Such runs are short, with frequent
     /// faults.
     pub(crate) fn has_only_crdts(&self) -> bool {
         self.collections || self.counters

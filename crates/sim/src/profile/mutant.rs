@@ -62,11 +62,11 @@ pub enum Mutant {
     /// No node remembers the last commit of another node, so rollbacks are not detected (against
     /// rule R2).
     ForgetCommits,
-    /// A replica that recovers or is being bootstrapped gets no tombstones (against rule R14).
+    /// A replica that is recovering or bootstrapping receives no tombstones (against rule R14).
     AdoptWithoutTombstones,
     /// During a read, no replica reports that it once had a value that it lacks now.
     HideRemovals,
-    /// Exchanges report that they have reconciled all differences, but do nothing.
+    /// Anti-entropy exchanges report that they have reconciled all differences, but do nothing.
     ExchangeNothing,
     /// A node that knows a new layout accepts writes that reference only the old one (against rule
     /// R4).
@@ -122,7 +122,7 @@ pub enum Mutant {
     IgnoreWatch,
     /// Only the first dot clock page of each actor is stored.
     LosePages,
-    /// The range of a dot covers earlier dots of its key, as with a stale dot cache.
+    /// A dot range also covers earlier writes to its key, as if the dot cache were stale.
     WidenDotRanges,
     /// A replica purges all tombstones of a key, and not only the confirmed ones (against rule
     /// R15).
@@ -136,23 +136,27 @@ pub enum Mutant {
     /// A put that keeps a sibling carries all of its key's tombstones, so a replica receives a
     /// tombstone without the value that replaced the removed one (against rule R14).
     CarryBesideSiblings,
-    /// A leaf keeps a header although its record has gained a sibling.
+    /// A Merkle leaf keeps its record header although the record has gained a sibling.
     KeepStaleHeader,
-    /// A head stores the incoming delta, including the values that the replica has rejected.
+    /// A large record's head row stores the whole incoming delta, including the values that the
+    /// replica has rejected.
     StoreIncomingDelta,
-    /// A tombstone purge rewrites only the head, so the snapshot's removed values return.
+    /// A tombstone purge of a large record rewrites only its head row (the recent changes) and not
+    /// its snapshot row, so removed values in the snapshot reappear.
     PurgeWithoutSnapshot,
     /// The record cache keeps the result of a merge that a full disk has rejected.
     CacheRejectedMerge,
-    /// A replica treats a missing snapshot as an empty one (against rule R18).
+    /// A replica treats a large record's missing snapshot row as empty (against rule R18).
     IgnoreMissingSnapshot,
-    /// A replica merges a trimmed delta although it lacks earlier id chunks (against decision 65).
+    /// A replica merges a counter delta that omits earlier chunks of operation ids, although it
+    /// lacks those chunks (against decision 65).
     IgnoreDependencies,
-    /// A hint has no sealed id chunks (against decision 65).
+    /// A hint for a counter omits the sealed chunks of operation ids (against decision 65).
     TrimHints,
-    /// A replica that reports missing dependencies gets no sealed id chunks (against decision 65).
+    /// A replica that reports missing dependencies for a counter is not sent the sealed chunks of
+    /// operation ids (against decision 65).
     CatchUpWithoutChunks,
-    /// The id of a retried increment is pruned as early as any other id.
+    /// The operation id of a retried increment is pruned as early as if it had not been retried.
     PruneRetriedIds,
     /// A replica claims to have the coordinator's record, whatever its checksum (against rule R17).
     IgnoreChecksum,
@@ -160,44 +164,51 @@ pub enum Mutant {
     AdmitAll,
     /// An overloaded node defers no background work.
     DeferNothing,
-    /// A node starts with stored Merkle sums that later commits have made stale.
+    /// A node starts with stored Merkle tree sums that later commits have made stale.
     TrustOldSums,
     /// A range delete of records covers their whole partition (against rule R6).
     DeleteWholePartition,
     /// A range delete of Merkle leaves does not rewrite the leaves of other buckets.
     LoseOtherLeaves,
-    /// The purge of a dropped bucket deletes ranges of records, but no ranges of leaves.
+    /// The purge of a dropped bucket deletes its records, but not its Merkle leaves.
     KeepDroppedLeaves,
     /// Only a write's coordinator notifies watchers, and it does so before a quorum has the write.
     NotifyOnlyFirst,
-    /// A watcher reads without its session.
+    /// A watcher reads without its session state, so its reads may go back in time.
     WatchWithoutSession,
-    /// A new owner ignores the proposals in the promises of other acceptors (against rule L3).
+    /// A new write owner ignores the accepted proposals that other Paxos acceptors return in their
+    /// promises (against rule L3).
     IgnoresAccepted,
-    /// An acceptor votes for a ballot below its promise (against rule L4).
+    /// A Paxos acceptor votes for a ballot below its promise (against rule L4).
     IgnoresPromise,
-    /// An owner reads only its own records (against rule L5).
+    /// The write owner of a linearizable bucket reads only its own records, without catching up
+    /// with other replicas (against rule L5).
     NoCatchUp,
-    /// An owner with an empty log responds to reads although it was rejected (against rule L7).
+    /// A write owner with an empty Paxos log responds to reads although the acceptors have rejected
+    /// it (against rule L7).
     UnconfirmedRead,
-    /// An acceptor merges all entries that it accepts (against rule L8).
+    /// A Paxos acceptor merges log entries as soon as it accepts them, before they are chosen
+    /// (against rule L8).
     MergeBeforeChosen,
-    /// An acceptor gets only the first change of each entry.
+    /// A Paxos acceptor receives only the first change of each log entry.
     TearEntries,
-    /// Entries leave the log when only the owner has merged them (against rule L9).
+    /// Entries are trimmed from the Paxos log when only the write owner has merged them (against
+    /// rule L9).
     TrimsEarly,
-    /// An exchange does not copy the acceptor row (against rules L11 and L12).
+    /// An anti-entropy exchange does not copy the Paxos acceptor's state (against rules L11 and
+    /// L12).
     RowNotCopied,
-    /// An acceptor votes for any layout version (against rule L11).
+    /// A Paxos acceptor votes regardless of the request's layout version (against rule L11).
     UnfencedVote,
     /// A lock's lease ends after half of the time on which its holder relies.
     ShortenLeases,
     /// A lock's lease lasts an hour, so a dead holder blocks the others.
     ProlongLeases,
-    /// Commit reports omit suspicions and full disks, so a degraded replica stays the owner.
+    /// Commit reports omit suspected peers and full disks, so a degraded replica remains the write
+    /// owner.
     HideDegradation,
-    /// Replies to commit reports confirm any clock, so a skewed owner keeps ownership (against rule
-    /// L13).
+    /// Replies to commit reports confirm any clock, so a replica with a skewed clock remains the
+    /// write owner (against rule L13).
     HideOwnerSkew,
     /// A proposer serves forwarded requests during its backoff, so duelling proposers livelock.
     IgnoreDuelBackoff,
@@ -211,8 +222,8 @@ pub enum Mutant {
     ReuseAlteredSet,
     /// The proposer of an alteration ignores the numeric quorums of buckets (against rule A6).
     AllowImpossibleQuorum,
-    /// While the home region moves, an owner's writes are acknowledged although the other home does
-    /// not have them (against rule A9).
+    /// While the home region moves, a write owner's writes are acknowledged although the other home
+    /// region does not have them (against rule A9).
     SkipOtherHome,
     /// A node keeps the records of a keyspace that it no longer replicates (against rule A11).
     KeepPurgedRecords,
@@ -274,7 +285,8 @@ impl Mutant {
                 Profile::RESTARTS
             }
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::RESTARTS,
-            // Buckets must share a partition. A restart compares the sums with the leaves.
+            // Several buckets must share a partition. A restart reveals the defect, because it
+            // compares the stored Merkle sums with the leaves.
             Mutant::LoseOtherLeaves | Mutant::KeepDroppedLeaves => Profile {
                 changes: false,
                 nodes: (3, 3),
@@ -285,13 +297,14 @@ impl Mutant {
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite | Mutant::OverrideExplicitBucket => {
                 Profile::CALM
             }
-            // Faults would excuse a missing field.
+            // With faults, the checker would tolerate the wrong hash fields that this mutant
+            // causes.
             Mutant::LoseMarks => Profile {
                 faults: false,
                 partitions: 2,
                 ..Profile::REGIONS
             },
-            // These two need read quorums that miss earlier writes.
+            // These two mutants show only if read quorums can miss earlier writes.
             Mutant::ForgetSessions => Profile {
                 operations: (100, 100),
                 ..Profile::PAUSES
@@ -306,14 +319,14 @@ impl Mutant {
                 lifecycle_locks: false,
                 ..Profile::LIFECYCLE
             },
-            // Many changes, so that two proposers compete.
+            // This mutant needs frequent layout changes, so that two proposers compete.
             Mutant::AcceptAnyLayout => Profile {
                 nodes: (5, 5),
                 spares: 4,
                 operations: (400, 400),
                 ..Profile::ALTERATIONS
             },
-            // Most alterations raise the majority.
+            // This mutant needs alterations that increase the size of a majority, as most do here.
             Mutant::CountInitialReplicas => Profile {
                 copies: 1,
                 nodes: (7, 7),

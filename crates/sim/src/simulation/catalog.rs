@@ -1,4 +1,4 @@
-//! Selects the workloads and faults of each profile. Their order is part of a seed's trace.
+//! Selects the workloads and faults of each profile. Changing their order changes a run's trace.
 
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -69,7 +69,7 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         let mut clients = LinearizableWorkload::new(linearizable_rng);
         let locks = profile
             .lifecycle_locks
-            .then(|| LockWorkload::alongside(seed, &mut clients));
+            .then(|| LockWorkload::with_shared_setup(seed, &mut clients));
         actors.add_workload(clients);
         add_optional_workload(actors, locks);
         actors.add_fault(LifecycleOperator::new(seed, layout));
@@ -107,7 +107,7 @@ fn add_optional_workload(actors: &mut ActorRegistry, workload: Option<impl Workl
 fn add_linearizable(actors: &mut ActorRegistry, seed: u64, profile: &Profile, rng: SharedRng) {
     let mut clients = LinearizableWorkload::new(rng.clone());
     let has_locks = !profile.moves && !seed.is_multiple_of(2);
-    let locks = has_locks.then(|| LockWorkload::alongside(seed, &mut clients));
+    let locks = has_locks.then(|| LockWorkload::with_shared_setup(seed, &mut clients));
     actors.add_workload(clients);
     add_optional_workload(actors, locks);
     actors.add_fault(BurstFaults::new(rng.clone()));
@@ -120,7 +120,8 @@ fn add_linearizable(actors: &mut ActorRegistry, seed: u64, profile: &Profile, rn
 }
 
 fn add_random_workloads(actors: &mut ActorRegistry, seed: u64, profile: &Profile, is_calm: bool) {
-    // In `updates`, `redis` buckets represent the feature that the next level adds.
+    // In the `updates` profile, `redis` buckets require the next feature level, so workloads cannot
+    // use them.
     let has_redis = !profile.updates || profile.mixed;
     add_optional_workload(actors, CrdtWorkload::draw(seed));
     add_optional_workload(actors, ExpiryWorkload::draw(seed));

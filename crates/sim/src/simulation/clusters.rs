@@ -7,7 +7,7 @@ use crate::faults::lifecycle;
 use crate::profile::Profile;
 use crate::random::stream;
 
-/// Draws the cluster of a seed, and whether its operators alter keyspaces.
+/// Draws the cluster shape of a run, and whether its operators alter keyspaces.
 pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     if profile.lifecycle {
         return lifecycle::draw_cluster(seed, profile);
@@ -31,7 +31,7 @@ pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
             drawn.copies = 1;
         }
     } else if profile.alterations {
-        // The other seeds keep their numeric quorums.
+        // Only some runs alter keyspaces, so that the others can still use numeric quorums.
         drawn.alterations = rng.random_bool(0.4);
         if drawn.alterations {
             drawn.changes = true;

@@ -22,7 +22,8 @@ use crate::world::{HOST_STATS_US, SETTLE_US, World};
 /// anti-entropy intervals and some garbage collection of tombstones.
 const STABLE_US: u64 = 12_000_000;
 /// The additional settling time for runs with watchers. A watcher lists its prefix once a minute,
-/// and may then take five seconds to abandon a session. The preceding checks cover 18 s of that.
+/// and may then take five seconds to abandon a session. The preceding checks already take 18 s of
+/// that time.
 const WATCH_US: u64 = 50_000_000;
 
 pub(crate) struct FinalStateChecker<'a> {
@@ -199,7 +200,7 @@ impl<'a> FinalStateChecker<'a> {
         let mut results = Vec::new();
         for (key, caller) in reads {
             let response = world.requests.own_responses.remove(&caller);
-            let values = match response.map(Response::of_key) {
+            let values = match response.map(Response::into_key_response) {
                 None => None,
                 Some(Ok(KeyResponse::Found(KeyContent::Values { siblings, .. }))) => {
                     let values = siblings.iter().filter_map(|sibling| {
@@ -223,7 +224,7 @@ impl<'a> FinalStateChecker<'a> {
     /// Reports the differences between the replicas of each key in [`BUCKET`].
     fn compare_registers(&self, world: &mut World) {
         for key in self.keys {
-            let found = differences(world, BUCKET, key, world.cluster.replicas_of(key));
+            let found = differences(world, BUCKET, key, world.cluster.replicas_of_key(key));
             world.violations.extend(found);
         }
     }

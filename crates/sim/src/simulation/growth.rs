@@ -45,8 +45,8 @@ pub struct NodeLoad {
     pub syncs: f64,
 }
 
-/// See [`steady_costs`](crate::steady_costs).
-pub(crate) fn steady_costs(mut simulation: Simulation) -> [NodeLoad; 2] {
+/// See [`measure_steady_load`](crate::measure_steady_load).
+pub(crate) fn measure_steady_load(mut simulation: Simulation) -> [NodeLoad; 2] {
     use Event::{Begin, ClientRequest, Poll, Return};
     let world = &mut simulation.world;
     world
@@ -90,7 +90,7 @@ fn put_new_key(world: &mut World, delay: u64, node: usize) {
 }
 
 /// Runs every stage without faults. Returns the stages and all violations.
-pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
+pub(crate) fn measure_growth(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
     let world = &mut simulation.world;
     let changes = TypeId::of::<LayoutChangeFault>();
     world

@@ -1,6 +1,6 @@
 //! The `mixed` profile, which combines features that the other profiles test separately.
 //!
-//! Each seed takes the cluster of `changes`, `alterations` or `linearizable`. The first two run the
+//! Each run takes the cluster of `changes`, `alterations` or `linearizable`. The first two run the
 //! workloads of `short`. Rolling upgrades, wiped disks and slow links are drawn independently.
 
 use rand::Rng;
@@ -12,14 +12,15 @@ use crate::random::stream;
 use crate::world::World;
 use crate::world::actors::ActorRequirement;
 
-/// Draws the cluster and the operators of a seed.
+/// Draws the cluster shape and the operators of a run.
 pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     let mut rng = stream(seed, 91);
     let cluster = match rng.random_range(0..6) {
         0 => clusters::draw_cluster(seed, &Profile::CHANGES),
         1..=3 => clusters::draw_cluster(seed, &Profile::ALTERATIONS),
         4 => clusters::draw_cluster(seed, &Profile::LINEARIZABLE),
-        // Few seeds of `linearizable` have both regions and alterations.
+        // The `linearizable` profile rarely draws both several regions and alterations, so force
+        // that combination.
         _ => Profile {
             regions: 3,
             copies: 1,
@@ -43,7 +44,7 @@ pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut FaultModel) 
     if profile.regions > 1 && rng.random_bool(0.3) {
         faults.slow_link_delay_us = SLOW_RECORDS_US;
     }
-    // A seed has at most one kind of data loss.
+    // A run has at most one kind of data loss.
     let is_other_loss =
         |kind: &FaultKind| matches!(kind, Corruption | LoseUnsyncedData | RecordLoss);
     if !faults.is_none() && !faults.kinds.iter().any(is_other_loss) && rng.random_bool(0.5) {
@@ -51,8 +52,8 @@ pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut FaultModel) 
     }
 }
 
-/// Returns the pairs of features that a finished seed has exercised, so that tests can require
-/// them.
+/// Returns the pairs of features that a finished run has exercised, so that tests can require each
+/// combination.
 pub(crate) fn feature_pairs(world: &World) -> Vec<String> {
     if !world.profile.mixed {
         return Vec::new();

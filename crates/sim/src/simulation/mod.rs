@@ -38,7 +38,7 @@ const RUN_US_MAX: u64 = 60_000_000;
 const APPLY_US_MAX: u64 = 60_000_000;
 const APPLY_POLL_US: u64 = 100_000;
 
-/// A world with its actors.
+/// A simulation run: a [`World`] with its workloads, faults and checkers.
 pub(crate) struct Simulation {
     seed: u64,
     world: World,
@@ -46,7 +46,7 @@ pub(crate) struct Simulation {
 }
 
 impl Simulation {
-    /// Draws the world and the actors of a seed, and starts them.
+    /// Draws the world, the workloads and the faults from a random seed, and starts them.
     pub(crate) fn new(seed: u64, profile: &Profile) -> Self {
         let Setup {
             mut world,
@@ -109,7 +109,7 @@ impl Simulation {
 /// Runs the first phase, in which clients work while faults are injected.
 pub(crate) fn run_faults(world: &mut World) {
     if world.profile.overload {
-        return world.run_for(flood::faults_us(&world.profile));
+        return world.run_for(flood::fault_phase_us(&world.profile));
     }
     if world.profile.linearizable || world.profile.home_moves || world.profile.lifecycle {
         let has_ended = |world: &mut World| !world.actors.needs(ActorRequirement::TimeToWork);

@@ -15,7 +15,7 @@ use crate::world::{SETTLE_US, World};
 
 const BUYERS: usize = 6;
 const KEY: &str = "item";
-/// The bucket for the counter. The item itself is in the bucket of all simulated keys.
+/// The bucket of the stock counter. The item itself is in the register workload's bucket.
 const STOCK: &str = "stock-counter";
 /// The cart and order buckets, whose keys share the same groups.
 const CARTS: &str = "cart-set";
@@ -45,7 +45,7 @@ pub(crate) fn check_sales(world: &mut World) {
     }
     let is_dropped = world
         .cluster
-        .running()
+        .running_nodes()
         .flat_map(|node| node.inspect().buckets())
         .any(|entry| entry.name == BUCKET && entry.is_explicit && !entry.is_created());
     if is_dropped {
@@ -110,7 +110,7 @@ fn create_bucket(world: &mut World, bucket: &str, kind: BucketKind) -> bool {
 
 /// Reads a key from all replicas. `None` if that fails, or if there is no value.
 fn read_content(world: &mut World, bucket: &str) -> Option<KeyContent> {
-    match world.read_at_rest(bucket, KEY)?.of_key() {
+    match world.read_at_rest(bucket, KEY)?.into_key_response() {
         Ok(KeyResponse::Found(content)) => Some(content),
         _ => None,
     }
@@ -150,7 +150,7 @@ fn race_buyers(world: &mut World, description: &str, stock: usize, request: &Req
     let mut callers = Vec::new();
     for _ in 0..BUYERS {
         let node = world.random_node();
-        let delay = world.delay();
+        let delay = world.draw_latency_us();
         callers.push(world.send_own_request(delay, node, request.clone()));
     }
     world.run_for(SETTLE_US);

@@ -1,4 +1,4 @@
-//! Draws the world of a seed: its first layout, its fault model and the limits of its nodes.
+//! Draws the world of a run: its first layout, its fault model and the limits of its nodes.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::workloads::expiring;
 use crate::world::World;
 use crate::world::cluster::Cluster;
 
-/// A world without actors, plus the randomly drawn actor inputs that its configuration depends on.
+/// A [`World`] that has no workloads or faults yet, plus those of their randomly drawn settings on
+/// which its configuration depends.
 pub(crate) struct Setup {
     pub(super) world: World,
     pub(super) mix: OperationMix,
@@ -104,23 +105,24 @@ fn draw_mix(world: &mut World, seed: u64) -> OperationMix {
 }
 
 fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
-    // Some seeds have space for only a few hints, and some throttle background work heavily.
+    // Some runs have space for only a few hints, and some throttle background work heavily.
     let hint_bytes_max = [300, u64::MAX, u64::MAX][rng.random_range(0..3)];
     let background_bytes_per_second = [20_000, 10 << 20][rng.random_range(0..2)];
-    // Most seeds use the defaults. Some hedge every slow read, and some allow only one concurrent
-    // repair.
+    // Most runs use the default limits. Some hedge every slow read, and some allow only one
+    // concurrent repair.
     let hedge_percent = [0, 10, 10, 100][rng.random_range(0..4)];
     let repairs_max = [1, 64][rng.random_range(0..2)];
-    // In some seeds, a few writes already exceed the backlog limit of a busy disk.
+    // In some runs, a few writes already exceed the backlog limit of a busy disk.
     let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
-    // Ownership transfers and sloppy quorums are exact only while replicas accept all writes.
+    // The checks of ownership transfers and sloppy quorums are exact only while replicas accept all
+    // writes.
     let disk_backlog_bytes_max =
         if profile.restarts || profile.pauses || profile.cuts || profile.degraded {
             usize::MAX
         } else {
             disk_backlog_bytes_max
         };
-    // Bootstrap is slow in most seeds, so that many operations and faults overlap a layout change.
+    // Bootstrap is slow in most runs, so that many operations and faults overlap a layout change.
     let bootstrap_bytes_per_second = if profile.changes {
         [300, 1_000, 5_000, 1 << 30][rng.random_range(0..4)]
     } else {
@@ -150,11 +152,11 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
         ..Limits::default()
     };
     if seed % 3 == 1 && !profile.degraded {
-        // Evictions must not shorten a lease.
+        // Keep the lease table tiny, to check that evicting an entry does not shorten its lease.
         limits.leases_max = 1;
     }
     if is_directed {
-        // Tight limits would only keep the seed from reaching its target scenario.
+        // Tight limits would only keep the run from reaching its target scenario.
         limits.hint_bytes_max = u64::MAX;
     }
     if is_directed || profile.retirements {
@@ -167,7 +169,7 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     limits
 }
 
-/// Sets the fault budget and the limits of a seed with alterations.
+/// Sets the permitted faults and the node limits of a run with keyspace alterations.
 fn prepare_alterations(world: &mut World, seed: u64) {
     let is_short = world.profile.alters_regions() || world.profile.linearizable;
     // Operators may declare nodes dead if and only if no disk loses data.
@@ -187,7 +189,7 @@ fn prepare_alterations(world: &mut World, seed: u64) {
 
 /// Sets the intervals and rates of background work, which depend on the other limits.
 fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&ColdReadFault>) {
-    // Frequent maintenance would dominate the run time of a long seed.
+    // Frequent maintenance would take most of the CPU time of a long run.
     let is_long = limits.ttl_skew_max > Duration::from_micros(SKEW_US);
     limits.anti_entropy_interval = Duration::from_secs(match profile.focus {
         _ if is_long => 300,
@@ -200,7 +202,7 @@ fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&
         _ if profile.focus == Some(TargetScenario::LateMerges) => Duration::from_secs(25),
         _ => limits.timeout_max,
     };
-    // If disks lose data in every seed, nodes must find the loss while clients still write.
+    // If the profile always loses data, scrubs must find the loss while clients still write.
     limits.scrub_interval = Duration::from_secs(if is_long {
         300
     } else if !profile.losses {

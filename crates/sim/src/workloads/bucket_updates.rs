@@ -20,12 +20,13 @@ const CALLERS: u64 = 11 << CALLER_BITS;
 /// The number of buckets. The first round creates all of them, and each later round updates at most
 /// one.
 const BUCKETS: usize = 12;
-/// The number of buckets updated in the first rounds. The rest are only updated during network
-/// partitions.
+/// The number of buckets updated in the first rounds. The other buckets are updated only during
+/// network partitions.
 const EARLY_BUCKETS: usize = 3;
 const ROUND_GAP_US_MAX: u64 = 1_000_000;
 
-/// The lower limit is set last, because the greater value wins if versions are equal.
+/// The limit that the client sets first. It sets the lower limit second, because the greater value
+/// wins if both updates get the same version.
 const HIGH_LIMIT: u32 = 16;
 const LOW_LIMIT: u32 = 8;
 
@@ -33,7 +34,7 @@ const LOW_LIMIT: u32 = 8;
 enum Operation {
     Create,
     DisableSloppy,
-    /// Once this update is acknowledged, the client lowers the limit through `next_node`.
+    /// Sets the high limit. Once that is acknowledged, the client lowers it through `next_node`.
     SetHighLimit {
         next_node: usize,
     },
@@ -157,7 +158,7 @@ impl Workload for BucketUpdateWorkload {
         }
         let entries: Vec<_> = world
             .cluster
-            .running()
+            .running_nodes()
             .flat_map(|node| node.inspect().buckets())
             .collect();
         for sent in self.log.sent.iter().filter(|sent| sent.is_acknowledged()) {

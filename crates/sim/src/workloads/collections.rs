@@ -23,7 +23,7 @@ use super::redis::{change_write, command, had_no_faults};
 use crate::history::Outcome;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
-use crate::topology::region_of;
+use crate::topology::node_region;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
@@ -44,11 +44,11 @@ const GAP_US_MAX: u64 = 100_000;
 enum Effect {
     CreateBucket,
     Read,
-    /// Pushes the request's [elements](elements_of) onto this end.
+    /// Pushes the request's [elements](pushed_elements) onto the left end of the list.
     PushLeft,
     PushRight,
     Pop,
-    /// Adds this many tenths.
+    /// Increments a float or a score by this many tenths.
     Add(i64),
 }
 
@@ -62,7 +62,7 @@ struct Op {
     shown: Vec<String>,
 }
 
-/// The clients of lists, sorted sets and fractions.
+/// The Redis clients of lists, sorted sets and floats.
 pub(crate) struct CollectionWorkload {
     rng: ChaCha12Rng,
     /// Whether the run is free of faults.
@@ -71,17 +71,17 @@ pub(crate) struct CollectionWorkload {
 }
 
 /// Returns the two elements that request `id` pushes.
-fn elements_of(id: usize) -> [String; 2] {
+fn pushed_elements(id: usize) -> [String; 2] {
     [format!("{id}a"), format!("{id}b")]
 }
 
-fn purpose_of(key: &str) -> &str {
+fn key_purpose(key: &str) -> &str {
     key.split('-').next().unwrap_or_default()
 }
 
 /// Builds a request that reads a key's entire value.
 fn read_request(key: &str, r: Quorum) -> Request {
-    let line = match purpose_of(key) {
+    let line = match key_purpose(key) {
         "list" => "LRANGE 0 -1",
         "zset" => "ZRANGE 0 -1",
         "score" => "ZSCORE m",
@@ -95,7 +95,7 @@ fn read_request(key: &str, r: Quorum) -> Request {
 
 /// Returns the elements or the number in a response, or `None` if it has no reply or an error.
 fn parse_elements(response: Response) -> Option<Vec<String>> {
-    let replies = match response.of_key().ok()? {
+    let replies = match response.into_key_response().ok()? {
         KeyResponse::Replies(replies) => replies,
         // The node does not know the bucket yet.
         KeyResponse::Absent => return Some(Vec::new()),
@@ -129,7 +129,7 @@ impl CollectionWorkload {
         let purpose = purposes[self.rng.random_range(0..purposes.len())];
         let key = format!("{purpose}-{}", now / KEY_US);
         let id = self.log.sent.len();
-        let [a, b] = elements_of(id);
+        let [a, b] = pushed_elements(id);
         let by = self.rng.random_range(1..=9);
         let (effect, line) = match (purpose, by) {
             ("fraction", _) => (Effect::Add(by), format!("INCRBYFLOAT 0.{by}")),
@@ -153,13 +153,13 @@ impl CollectionWorkload {
         (key, effect, write_one(write, Options::default()))
     }
 
-    fn with_effect<'a>(
+    fn requests_with_effect<'a>(
         &'a self,
         key: &'a str,
         effect: Effect,
     ) -> impl Iterator<Item = &'a LoggedRequest<Op>> {
         self.log
-            .for_key(key)
+            .requests_for_key(key)
             .filter(move |sent| sent.op.effect == effect)
     }
 
@@ -167,7 +167,7 @@ impl CollectionWorkload {
     fn check_sum(&self, key: &str, converged: &[String], no_data_loss: bool) -> Result<(), String> {
         let mut least = 0;
         let mut most = 0;
-        for sent in self.log.for_key(key) {
+        for sent in self.log.requests_for_key(key) {
             if let Effect::Add(by) = sent.op.effect {
                 least += if no_data_loss && sent.is_acknowledged() {
                     by
@@ -193,9 +193,10 @@ impl CollectionWorkload {
         no_data_loss: bool,
     ) -> Result<(), String> {
         let pushes = self
-            .with_effect(key, Effect::PushLeft)
-            .chain(self.with_effect(key, Effect::PushRight));
-        let pushed = pushes.flat_map(|sent| elements_of(sent.op.id).map(|element| (element, sent)));
+            .requests_with_effect(key, Effect::PushLeft)
+            .chain(self.requests_with_effect(key, Effect::PushRight));
+        let pushed =
+            pushes.flat_map(|sent| pushed_elements(sent.op.id).map(|element| (element, sent)));
         let mut missing: BTreeMap<_, _> = pushed.collect();
         if let Some(element) = converged
             .iter()
@@ -207,7 +208,7 @@ impl CollectionWorkload {
             return Ok(());
         }
         let mut unknown = 0;
-        for pop in self.with_effect(key, Effect::Pop) {
+        for pop in self.requests_with_effect(key, Effect::Pop) {
             unknown += usize::from(!pop.is_acknowledged());
             if let Some(element) = pop.op.shown.first() {
                 if converged.contains(element) {
@@ -227,7 +228,7 @@ impl CollectionWorkload {
     /// Checks that no two reads disagree about the order of two elements.
     fn check_same_order(&self, key: &str, converged: &[String]) -> Result<(), String> {
         let reads = self
-            .with_effect(key, Effect::Read)
+            .requests_with_effect(key, Effect::Read)
             .map(|sent| &sent.op.shown[..]);
         let mut pairs = BTreeSet::new();
         for shown in reads.chain([converged]) {
@@ -244,7 +245,7 @@ impl CollectionWorkload {
     /// Checks the per-region guarantees, which hold only in a healthy cluster.
     fn check_regions(&self, key: &str, converged: &[String]) -> Result<(), String> {
         let mut returned = BTreeSet::new();
-        for sent in self.log.for_key(key) {
+        for sent in self.log.requests_for_key(key) {
             if let (Effect::Pop | Effect::Add(_), Some(element)) =
                 (sent.op.effect, sent.op.shown.first())
                 && !returned.insert((sent.op.region, element))
@@ -252,7 +253,7 @@ impl CollectionWorkload {
                 return Err(format!("{element} was returned twice"));
             }
         }
-        if purpose_of(key) != "list" {
+        if key_purpose(key) != "list" {
             return Ok(());
         }
         let push_of = |element: &str| {
@@ -275,7 +276,7 @@ impl CollectionWorkload {
     }
 
     fn check_key(&self, world: &World, key: &str, converged: &[String]) -> Result<(), String> {
-        if let "list" | "zset" = purpose_of(key) {
+        if let "list" | "zset" = key_purpose(key) {
             self.check_same_order(key, converged)?;
             self.check_elements(key, converged, world.has_kept_all_data())?;
         } else {
@@ -326,7 +327,7 @@ impl Workload for CollectionWorkload {
         let op = Op {
             id: self.log.sent.len(),
             effect,
-            region: region_of(node, world.profile.regions),
+            region: node_region(node, world.profile.regions),
             shown: Vec::new(),
         };
         let timeout_ms = draw_timeout_ms(&mut self.rng);

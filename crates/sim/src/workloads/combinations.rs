@@ -35,7 +35,7 @@ pub(crate) struct Fuzzer {
     sent: u64,
 }
 
-fn bucket_of(kind: BucketKind) -> String {
+fn bucket_name(kind: BucketKind) -> String {
     format!("any-{kind}")
 }
 
@@ -184,14 +184,14 @@ impl Fuzzer {
         let condition = conditions.choose(&mut self.rng).cloned();
         KeyWrite {
             condition: if is_conditional { condition } else { None },
-            ..KeyWrite::new(bucket_of(kind), key, self.draw_action(kind))
+            ..KeyWrite::new(bucket_name(kind), key, self.draw_action(kind))
         }
     }
 
     fn draw_request(&mut self) -> Request {
         let options = draw_options(&mut self.rng);
         let kind = *KINDS.choose(&mut self.rng).expect("some");
-        let bucket = bucket_of(kind);
+        let bucket = bucket_name(kind);
         let number = self.rng.random_range(0..KEYS);
         let name = key(number);
         let other = key(self.rng.random_range(0..KEYS));
@@ -200,7 +200,7 @@ impl Fuzzer {
             choice if choice == 0 || self.sent < 10 => {
                 let index = self.sent as usize % self.buckets.len();
                 let properties = self.buckets[index].clone();
-                set_bucket(bucket_of(properties.kind.expect("a kind")), properties)
+                set_bucket(bucket_name(properties.kind.expect("a kind")), properties)
             }
             1 => Request::List(ListRequest {
                 bucket,
@@ -256,7 +256,7 @@ impl Workload for Fuzzer {
     fn keys(&self) -> Vec<(String, String)> {
         KINDS
             .into_iter()
-            .flat_map(|kind| (0..KEYS).map(move |i| (bucket_of(kind), key(i))))
+            .flat_map(|kind| (0..KEYS).map(move |i| (bucket_name(kind), key(i))))
             .collect()
     }
 }

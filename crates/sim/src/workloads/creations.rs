@@ -26,7 +26,7 @@ use crate::world::rpc::{CALLER_BITS, NodeResponse};
 /// The first caller id of this workload.
 const CALLERS: u64 = 13 << CALLER_BITS;
 const BUCKETS: usize = 3;
-/// The number of requests for each bucket. The first ones are creations.
+/// The number of requests per bucket. The first few try to create the bucket.
 const REQUESTS: usize = 12;
 
 /// The bucket creation client. Its log records the bucket of each request.
@@ -93,7 +93,7 @@ impl BucketCreationWorkload {
 
     /// Checks that no automatic creation has overridden an explicit one, which sets `w`.
     fn check_databases(&self, world: &mut World) {
-        let nodes = world.cluster.running();
+        let nodes = world.cluster.running_nodes();
         let entries: Vec<_> = nodes.flat_map(|node| node.inspect().buckets()).collect();
         for creation in self.explicit.iter().map(|index| &self.log.sent[*index]) {
             let latest = entries.iter().filter(|e| e.name == creation.op).max();
@@ -176,7 +176,7 @@ impl Workload for BucketCreationWorkload {
         let gap_us = match step + 1 {
             1 => 0,
             REQUESTS => self.rng.random_range(0..3_000_000),
-            _ => world.delay() * self.rng.random_range(0..3),
+            _ => world.draw_latency_us() * self.rng.random_range(0..3),
         };
         world.schedule(gap_us, Event::Begin(CALLERS, client));
     }

@@ -29,15 +29,20 @@ const CALLERS: u64 = 12 << CALLER_BITS;
 const BUCKETS: [&str; 2] = ["eventual", "linearizable"];
 /// The time between two steps of the script, in microseconds.
 const STEP_US: u64 = 100_000;
-/// The script's timeline, in steps: bucket creation, client start, fault injection, correction of a
-/// wrong clock, the recovery deadline, and client stop.
+/// The script step at which the buckets are created.
 const CREATE: usize = 10;
+/// The script step at which the clients start.
 const BEGIN: usize = 20;
+/// The script step at which the fault is injected.
 const FAULT: usize = 40;
+/// The script step at which a wrong clock is corrected.
 const CORRECTION: usize = FAULT + 30;
+/// The script step from which puts must succeed again.
 const RECOVERED: usize = FAULT + 100;
+/// The script step at which the clients stop.
 const END: usize = RECOVERED + 40;
-/// The TTL of the values, which is half the error of a fast clock.
+/// The TTL of the values. It is half the error of the fast clock, so they look expired to that
+/// clock.
 const TTL_MS: u64 = 600_000;
 const LEASE_MS: u32 = 4_000;
 /// How many of the 20 checked linearizable puts may fail while a link is cut. Duelling proposers
@@ -57,7 +62,7 @@ enum Op {
 pub(crate) struct RecoveryWorkload {
     rng: ChaCha12Rng,
     log: Log<Op>,
-    /// The node that the clients avoid.
+    /// The degraded node, which the clients do not contact.
     victim: usize,
     duel_failures: u32,
     rival_has_lock: bool,
@@ -227,7 +232,7 @@ impl Workload for RecoveryWorkload {
                 return;
             }
         }
-        match (sent.op, response.of_key()) {
+        match (sent.op, response.into_key_response()) {
             (_, Ok(KeyResponse::Found(_))) => world.count(REQUESTS_SUCCEEDED),
             (Op::Put { must_succeed: true }, result) | (Op::Get, result @ Ok(_)) => {
                 world.violations.push(format!(

@@ -21,7 +21,7 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};
-use super::{CREATE_US, age_ms, has_definitely_expired};
+use super::{CREATE_US, has_definitely_expired, response_age_ms};
 use crate::clients::{SKEW_US, YEARS_MS};
 use crate::history::Outcome;
 use crate::random::stream;
@@ -42,11 +42,11 @@ const TTL_MS: u64 = 1_000;
 const KEY_US: u64 = 8_000_000;
 /// How long the client keeps running after the faults end, in microseconds.
 const AFTER_FAULTS_US: u64 = 10_000_000;
-/// The basis for both durations above in a long run. It is also how long nodes retain expired
-/// values in such a run.
+/// How long the client keeps running after the faults in a long run, in microseconds. In such a
+/// run, it uses each key for twice this time, and nodes retain expired values for this time.
 pub(crate) const LONG_US: u64 = 3_600_000_000;
 
-/// Whether this seed is a long run, in which the client uses the same keys for an hour. This
+/// Whether this seed selects a long run, in which the client uses the same keys for an hour. This
 /// exposes records that grow with every expired value.
 pub(crate) fn is_long_run(seed: u64) -> bool {
     seed % 200 == 17
@@ -59,7 +59,7 @@ struct Op {
     /// The element or text written, or the id of an increment. `None` for an expiry change or a
     /// delete.
     adds: Option<String>,
-    /// Whether it deletes the value.
+    /// Whether the operation deletes the value.
     deletes: bool,
     /// Whether the value may live for years because of this request.
     lasts: bool,
@@ -83,13 +83,13 @@ pub(crate) struct ExpiryWorkload {
     outranked: BTreeSet<Bytes>,
 }
 
-fn bucket_of(kind: BucketKind) -> String {
+fn bucket_name(kind: BucketKind) -> String {
     format!("expiring-{kind}")
 }
 
 /// Returns the value in a response and its expiry time, or `None` if there is no value.
 fn value_and_expiry(response: &Response) -> Option<(Value, Option<u64>)> {
-    let Ok(KeyResponse::Found(content)) = response.clone().of_key() else {
+    let Ok(KeyResponse::Found(content)) = response.clone().into_key_response() else {
         return None;
     };
     match content {
@@ -137,11 +137,11 @@ impl ExpiryWorkload {
     fn bucket_creation(&self) -> Option<(String, Op, Request)> {
         let is_created = |kind| {
             self.log
-                .for_key("")
+                .requests_for_key("")
                 .any(|sent| sent.op.kind == kind && sent.is_acknowledged())
         };
         let kind = KINDS.into_iter().find(|kind| !is_created(*kind))?;
-        let request = set_bucket(bucket_of(kind), properties_with_kind(kind));
+        let request = set_bucket(bucket_name(kind), properties_with_kind(kind));
         Some((String::new(), Op::new(kind), request))
     }
 
@@ -171,8 +171,8 @@ impl ExpiryWorkload {
             return write_request(key, op, Action::Delete, options);
         }
         op.lasts = may_last && rng.random_bool(0.1);
-        // An extension may be lost once two newer values exist. For keys that may be extended, the
-        // TTL is therefore long enough for one newer value, but not for two.
+        // A TTL extension may be lost once two newer values exist. For keys that may be extended,
+        // the TTL is therefore long enough for one newer value, but not for two.
         let ttl_ms = if may_last {
             rng.random_range(7 * TTL_MS..9 * TTL_MS)
         } else {
@@ -204,14 +204,18 @@ impl ExpiryWorkload {
     /// Checks that a rate limiter never counts expired increments. Clock skew applies twice: when
     /// the first increment sets the expiry time, and when a node compares it with its own clock.
     fn check_limiter(&self, key: &str, violations: &mut Vec<String>) {
-        for sent in self.log.for_key(key) {
+        for sent in self.log.requests_for_key(key) {
             let Some(Value::Counter(count)) = sent.op.shown else {
                 continue;
             };
             let may_be_counted = |other: &&LoggedRequest<Op>| {
                 other.start <= sent.end && other.end + TTL_MS * 1_000 + 2 * SKEW_US >= sent.start
             };
-            let possible = self.log.for_key(key).filter(may_be_counted).count();
+            let possible = self
+                .log
+                .requests_for_key(key)
+                .filter(may_be_counted)
+                .count();
             if count > possible as i128 {
                 violations.push(format!(
                     "{key} shows {count} at {}, but there were only {possible} increments since it \
@@ -224,7 +228,7 @@ impl ExpiryWorkload {
 
     /// Checks a key's value after convergence. `no_data_loss` is true if no disk lost data.
     fn check_value(&self, key: &str, value: Option<&Value>, no_data_loss: bool) -> Option<String> {
-        let sent = || self.log.for_key(key);
+        let sent = || self.log.requests_for_key(key);
         if value.is_some() && !sent().any(|sent| sent.op.lasts) {
             return Some(format!(
                 "key {key}: at rest it shows {value:?}, which has expired"
@@ -322,7 +326,7 @@ fn add_action(op: &Op, expiry: ExpirySpec) -> Action {
 }
 
 fn write_request(key: String, op: Op, action: Action, options: Options) -> (String, Op, Request) {
-    let request = write_one(KeyWrite::new(bucket_of(op.kind), &key, action), options);
+    let request = write_one(KeyWrite::new(bucket_name(op.kind), &key, action), options);
     (key, op, request)
 }
 
@@ -353,7 +357,7 @@ impl Workload for ExpiryWorkload {
     fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
         let found = value_and_expiry(&responded.response);
         let expires_ms = found.as_ref().and_then(|(_, expires_ms)| *expires_ms);
-        let late_ms = world.scope.late_us / 1_000 + age_ms(world, responded.written_at);
+        let late_ms = world.scope.late_us / 1_000 + response_age_ms(world, responded.written_at);
         if has_definitely_expired(world, expires_ms, late_ms) {
             world.violations.push(format!(
                 "node {} showed {found:?} at {}, when it had expired",
@@ -396,7 +400,7 @@ impl Workload for ExpiryWorkload {
     fn keys(&self) -> Vec<(String, String)> {
         self.written_keys()
             .into_iter()
-            .map(|(kind, key)| (bucket_of(kind), key))
+            .map(|(kind, key)| (bucket_name(kind), key))
             .collect()
     }
 

@@ -28,10 +28,10 @@ const KEYS: u64 = 300;
 /// The puts per second that saturate the CPUs of three nodes in the cost model. Each put costs one
 /// request on each node, plus two acknowledgements.
 const CAPACITY: u64 = 3_000;
-/// The seconds during which the load is five times the capacity. Otherwise it is a quarter of the
-/// capacity.
+/// The seconds of the run during which the load is five times the capacity. At other times, the
+/// load is a quarter of the capacity.
 const OVERLOAD: Range<usize> = 2..12;
-/// One node stalls during these seconds.
+/// The seconds of the run during which one node stalls.
 const STALL: Range<usize> = 16..18;
 const SECONDS: usize = 23;
 /// A put counts as goodput if it succeeds within this time.
@@ -49,7 +49,7 @@ pub(crate) struct OverloadWorkload {
 }
 
 /// The time until the faults end, in microseconds.
-pub(crate) fn faults_us(profile: &Profile) -> u64 {
+pub(crate) fn fault_phase_us(profile: &Profile) -> u64 {
     let seconds = if profile.faults {
         OVERLOAD.end
     } else {
@@ -58,7 +58,7 @@ pub(crate) fn faults_us(profile: &Profile) -> u64 {
     seconds as u64 * 1_000_000
 }
 
-fn second_of(time_us: u64) -> usize {
+fn whole_seconds(time_us: u64) -> usize {
     (time_us / 1_000_000) as usize
 }
 
@@ -68,7 +68,7 @@ impl Workload for OverloadWorkload {
     }
 
     fn begin(&mut self, world: &mut World, _: usize) {
-        let second = second_of(world.now);
+        let second = whole_seconds(world.now);
         if second == SECONDS {
             return;
         }
@@ -77,7 +77,7 @@ impl Workload for OverloadWorkload {
             let mut total = Duration::ZERO;
             for (class, _) in WorkClass::ALL {
                 if class.is_deferrable() {
-                    for node in world.cluster.running() {
+                    for node in world.cluster.running_nodes() {
                         total += node.background_time(class);
                     }
                 }
@@ -87,8 +87,8 @@ impl Workload for OverloadWorkload {
                 world.pause(node, STALL.len() as u64 * 1_000_000);
             }
         }
-        // Each key has one coordinator. Otherwise the backlog of a stall would exceed the limit of
-        // siblings.
+        // Use each key through only one node. Otherwise the writes that queue up during a stall
+        // would exceed the sibling limit.
         let key = format!("{node}/{}", world.rng.random_range(0..KEYS));
         let put = KeyWrite::new(BUCKET, key, Action::put(Value::new("v".repeat(100))));
         let caller = Caller(CALLERS + self.sent_at.len() as u64);
@@ -114,7 +114,7 @@ impl Workload for OverloadWorkload {
         let sent_at = self.sent_at[(responded.caller - CALLERS) as usize];
         if matches!(responded.response, Response::Keys(_)) && world.now - sent_at <= LATENCY_US_MAX
         {
-            self.puts[second_of(sent_at)].1 += 1;
+            self.puts[whole_seconds(sent_at)].1 += 1;
         }
     }
 

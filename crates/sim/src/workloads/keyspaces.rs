@@ -23,7 +23,7 @@ use crate::clients::TIMEOUT_MS_MAX;
 use crate::profile::Mutant;
 use crate::random::stream;
 use crate::requests::{header_with_timeout, write_one};
-use crate::topology::{HOME, region_of};
+use crate::topology::{HOME, node_region};
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
@@ -43,14 +43,14 @@ const W: Quorum = Quorum::Count(2);
 struct Bucket {
     name: String,
     generation: u32,
-    /// Whether it has the quorum [`W`].
+    /// Whether the bucket has the write quorum [`W`].
     has_w: bool,
 }
 
 /// A client operation.
 #[derive(Debug)]
 enum Op {
-    /// `version` is the latest layout version that the contacted node knew.
+    /// A bucket creation. `version` is the latest layout version that the contacted node knew.
     Create {
         requested: Box<PropertyChanges>,
         version: u64,
@@ -78,9 +78,11 @@ fn layout_version_at(world: &World, node: usize) -> u64 {
 
 impl Bucket {
     fn is_stored(&self, world: &World, key: &str) -> bool {
-        let mut nodes = world.cluster.running();
+        let mut nodes = world.cluster.running_nodes();
         nodes.any(|node| {
-            let stored = node.inspect().stored_in(&self.name, self.generation, key);
+            let stored = node
+                .inspect()
+                .stored_in_generation(&self.name, self.generation, key);
             stored.is_some()
         })
     }
@@ -134,7 +136,7 @@ impl KeyspaceWorkload {
     fn draw_properties(&mut self, world: &World) -> PropertyChanges {
         let region_count = self.rng.random_range(1..=2);
         let regions =
-            (0..region_count).map(|node| region_of(node, world.profile.regions).to_owned());
+            (0..region_count).map(|node| node_region(node, world.profile.regions).to_owned());
         PropertyChanges {
             n: Some(self.rng.random_range(1..=2)),
             regions: self.rng.random_bool(0.5).then(|| regions.collect()),
@@ -215,7 +217,8 @@ impl Workload for KeyspaceWorkload {
                     is_operator: false,
                 });
             }
-            self.log.send_with(world, node, header, name, op, request);
+            self.log
+                .send_with_header(world, node, header, name, op, request);
         }
     }
 

@@ -28,8 +28,8 @@ use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
-/// Shares its caller ids with the [small collections](super::collections), which never run in the
-/// same seed.
+/// The first caller id of this workload. The [small collections](super::collections) use the same
+/// ids, but never in the same run.
 const CALLERS: u64 = 7 << CALLER_BITS;
 const KEYS: usize = 3;
 /// The element that clients overwrite. It is never removed, so removals never empty a collection.
@@ -165,7 +165,7 @@ fn parse_elements(response: Response, name: Option<&str>) -> Option<BTreeSet<Str
         Reply::Bulk(text) => String::from_utf8(text.to_vec()).ok(),
         _ => None,
     };
-    match response.of_key().ok()? {
+    match response.into_key_response().ok()? {
         KeyResponse::Absent => Some(BTreeSet::new()),
         KeyResponse::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value).ok()? {
             Value::Set(elements) => Some(elements),
@@ -188,7 +188,7 @@ fn parse_elements(response: Response, name: Option<&str>) -> Option<BTreeSet<Str
 }
 
 fn is_zero_reply(response: &Response) -> bool {
-    matches!(response.clone().of_key(), Ok(KeyResponse::Replies(replies))
+    matches!(response.clone().into_key_response(), Ok(KeyResponse::Replies(replies))
         if Reply::decode(&replies).is_ok_and(|replies| replies == [Reply::Int(0)]))
 }
 
@@ -237,7 +237,7 @@ impl LargeCollectionWorkload {
         &'a self,
         key: &'a str,
     ) -> impl Iterator<Item = (&'a String, &'a LoggedRequest<Op>)> {
-        self.log.for_key(key).flat_map(|sent| {
+        self.log.requests_for_key(key).flat_map(|sent| {
             let names: &[String] = match &sent.op.effect {
                 Effect::Add(names) => names,
                 _ => &[],
@@ -249,7 +249,7 @@ impl LargeCollectionWorkload {
     fn draw_request(&mut self, collection: &Collection) -> (Effect, Request) {
         if !self
             .log
-            .for_key(&collection.key)
+            .requests_for_key(&collection.key)
             .any(LoggedRequest::is_acknowledged)
         {
             return (
@@ -334,13 +334,14 @@ impl LargeCollectionWorkload {
         };
         let removals: Vec<_> = self
             .log
-            .for_key(&collection.key)
+            .requests_for_key(&collection.key)
             .filter_map(|sent| match &sent.op.effect {
                 Effect::Remove(name) if sent.start <= read.end => Some((name, sent)),
                 _ => None,
             })
             .collect();
-        // During failures, two replicas may act as the owner, and one may have missed the addition.
+        // During failures, two replicas may act as the write owner, and one may have missed the
+        // addition.
         let may_have_missed =
             |removal: &LoggedRequest<Op>| removal.op.removed_nothing && !had_no_faults(world);
         for (name, add) in additions {
@@ -374,7 +375,7 @@ impl LargeCollectionWorkload {
     }
 
     fn check_collection(&self, world: &mut World, collection: &Collection) -> Result<(), String> {
-        for read in self.log.for_key(&collection.key) {
+        for read in self.log.requests_for_key(&collection.key) {
             self.check_read(world, collection, read, false)
                 .map_err(|reason| format!("{reason}: {read:?}"))?;
         }

@@ -36,7 +36,8 @@ const CALLERS: u64 = 10 << CALLER_BITS;
 const LEDGER: &str = "ledger";
 /// The longest pause between two requests, in microseconds.
 const GAP_US_MAX: u64 = 200_000;
-/// The maximum lifetime of an incarnation, in microseconds. Many outlast the run.
+/// How long the client uses the bucket before dropping it, at most, in microseconds. This often
+/// exceeds the length of the run.
 const USE_US_MAX: u64 = 40_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,7 +58,7 @@ enum State {
 
 struct Incarnation {
     entry: BucketEntry,
-    /// The log index of the incarnation's first request.
+    /// The log index of the first request since the bucket was last created.
     first: usize,
     ends_at: u64,
 }
@@ -77,7 +78,7 @@ fn bucket_entry(node: &Node) -> Option<BucketEntry> {
 
 /// The nodes of all live layouts.
 fn members(world: &World) -> Vec<usize> {
-    let mut nodes = world.cluster.installed();
+    let mut nodes = world.cluster.installed_nodes();
     nodes.retain(|i| world.cluster.is_in_a_live_layout(*i));
     nodes
 }
@@ -117,14 +118,14 @@ impl LedgerWorkload {
             disaster.is_none_or(|disaster| disaster.is_before(put.start))
                 && (is_linearizable || !world.fault_log.losses.iter().any(is_during_put))
         };
-        self.puts_from(incarnation.first)
+        self.puts_since_index(incarnation.first)
             .filter(|put| put.is_acknowledged())
             .filter(is_safe)
             .map(|put| put.key.clone())
             .collect()
     }
 
-    fn puts_from(&self, first: usize) -> impl Iterator<Item = &LoggedRequest<Op>> {
+    fn puts_since_index(&self, first: usize) -> impl Iterator<Item = &LoggedRequest<Op>> {
         self.log.sent[first..]
             .iter()
             .filter(|sent| sent.op == Op::Put)
@@ -232,7 +233,7 @@ impl Workload for LedgerWorkload {
             (Op::Get, response) => {
                 let disaster = world.fault_log.disaster.as_ref();
                 let must_exist = disaster.is_none_or(|disaster| disaster.is_before(sent.start));
-                if must_exist && matches!(response.of_key(), Ok(KeyResponse::Absent)) {
+                if must_exist && matches!(response.into_key_response(), Ok(KeyResponse::Absent)) {
                     world.violations.push(format!(
                         "key {LEDGER}/{}: its put was acknowledged, but node {} finds no value at \
                          {}",
@@ -248,7 +249,7 @@ impl Workload for LedgerWorkload {
         let State::InUse(incarnation) = &self.state else {
             return Vec::new();
         };
-        let puts = self.puts_from(incarnation.first);
+        let puts = self.puts_since_index(incarnation.first);
         puts.map(|put| (LEDGER.to_owned(), put.key.clone()))
             .collect()
     }
@@ -274,7 +275,10 @@ impl Workload for LedgerWorkload {
             let violation = format!("acknowledged puts to {LEDGER} are lost: {lost:?}");
             world.violations.push(violation);
         }
-        let is_new = |key: &String| self.puts_from(incarnation.first).any(|put| put.key == *key);
+        let is_new = |key: &String| {
+            self.puts_since_index(incarnation.first)
+                .any(|put| put.key == *key)
+        };
         if let Some(key) = found.iter().find(|key| !is_new(key)) {
             let violation = format!("key {LEDGER}/{key}: it was dropped, and is there at rest");
             world.violations.push(violation);

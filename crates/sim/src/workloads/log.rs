@@ -9,7 +9,7 @@ use crate::world::World;
 /// A request sent by an open-loop client. `op` is the workload's description of it.
 #[derive(Debug)]
 pub(crate) struct LoggedRequest<T> {
-    /// Empty if the request creates a bucket.
+    /// The request's key. Empty if the request creates a bucket.
     pub(super) key: String,
     pub(super) op: T,
     pub(super) start: u64,
@@ -40,7 +40,7 @@ impl<T> Log<T> {
         op: T,
         request: Request,
     ) -> u64 {
-        self.send_with(
+        self.send_with_header(
             world,
             node,
             header_with_timeout(timeout_ms),
@@ -51,7 +51,7 @@ impl<T> Log<T> {
     }
 
     /// Like [`Log::send`], but takes a full header instead of a timeout.
-    pub(super) fn send_with(
+    pub(super) fn send_with_header(
         &mut self,
         world: &mut World,
         node: usize,
@@ -92,7 +92,7 @@ impl<T> Log<T> {
     }
 
     /// Returns the requests for `key`, excluding those that definitely failed.
-    pub(super) fn for_key<'a>(
+    pub(super) fn requests_for_key<'a>(
         &'a self,
         key: &'a str,
     ) -> impl Iterator<Item = &'a LoggedRequest<T>> {

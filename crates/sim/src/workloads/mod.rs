@@ -40,7 +40,7 @@ pub(crate) fn may_have_expired(world: &World, expires_ms: u64) -> bool {
     !world.fault_log.clocks_jumped.is_empty() || expires_ms <= now_ms + SKEW_US / 1_000
 }
 
-/// Whether this expiry time had passed according to every clock `late_ms` ago. Also false if a
+/// Whether this expiry time had passed according to every clock `late_ms` ago. Returns false if a
 /// clock may be wrong.
 pub(crate) fn has_definitely_expired(world: &World, expires_ms: Option<u64>, late_ms: u64) -> bool {
     let now_ms = EPOCH_MS + world.now / 1_000;
@@ -52,7 +52,7 @@ pub(crate) fn has_definitely_expired(world: &World, expires_ms: Option<u64>, lat
 /// Returns the maximum age of the data in the response to a write made at `written_at`. The
 /// response reflects the key's state at that time, even if the write then waited for other
 /// replicas.
-pub(crate) fn age_ms(world: &World, written_at: Option<u64>) -> u64 {
+pub(crate) fn response_age_ms(world: &World, written_at: Option<u64>) -> u64 {
     written_at.map_or(0, |at| (world.now - at) / 1_000 + 1)
 }
 

@@ -40,7 +40,7 @@ use crate::history::Outcome;
 use crate::profile::Mutant;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
-use crate::topology::region_of;
+use crate::topology::node_region;
 use crate::world::World;
 use crate::world::actors::{Observation, Workload};
 use crate::world::events::Event;
@@ -66,7 +66,7 @@ enum Effect {
     CreateBucket,
     /// The read with which a script starts.
     Read,
-    /// Adds this number.
+    /// Increments the value by this number.
     Add(i64),
     /// Sets a string or hash field derived from the request id.
     Set,
@@ -81,15 +81,17 @@ struct Op {
     /// The request's index in the log.
     id: usize,
     effect: Effect,
-    /// The contacted node, and its region.
+    /// The node that received the request.
     node: usize,
+    /// The region of `node`.
     region: &'static str,
     /// Whether the request must succeed despite a restart.
     must_succeed: bool,
     /// The first number in the replies.
     number: Option<i64>,
-    /// Whether a read or write of the key went to a fallback while the request was in flight.
+    /// Whether a read of the key went to a fallback while the request was in flight.
     read_fallback: bool,
+    /// Whether a write to the key went to a fallback while the request was in flight.
     wrote_fallback: bool,
 }
 
@@ -110,7 +112,8 @@ pub(crate) struct RedisWorkload {
     /// Whether every `DEL` hides earlier values, even if it found none. This holds with several
     /// regions, unless a disk was full. Set at the end of the run.
     all_deletes_hide: bool,
-    /// Whether most commands increment a `sum`, so that several are always in flight.
+    /// Whether most commands increment a `sum` key, so that several increments are always in
+    /// flight.
     counts_fast: bool,
     gap_us: u64,
     log: Log<Op>,
@@ -257,7 +260,7 @@ impl RedisWorkload {
             "cache" => {
                 let mut extensions = self
                     .log
-                    .for_key(key)
+                    .requests_for_key(key)
                     .filter(|sent| sent.op.effect == Effect::Extend);
                 match (value, extensions.next()) {
                     (Some(_), None) => report("it must have expired".to_owned()),
@@ -276,7 +279,7 @@ impl RedisWorkload {
                 };
                 let added = |is_certain: bool| -> i64 {
                     self.log
-                        .for_key(key)
+                        .requests_for_key(key)
                         .filter(|sent| !is_certain || sent.is_acknowledged())
                         .map(|sent| match sent.op.effect {
                             Effect::Add(by) => by,
@@ -297,12 +300,12 @@ impl RedisWorkload {
                 };
                 let sets = || {
                     self.log
-                        .for_key(key)
+                        .requests_for_key(key)
                         .filter(|sent| sent.op.effect == Effect::Set)
                 };
                 let deletes = || {
                     self.log
-                        .for_key(key)
+                        .requests_for_key(key)
                         .filter(|sent| sent.op.effect == Effect::Delete)
                 };
                 for set in sets() {
@@ -329,14 +332,14 @@ impl RedisWorkload {
             "text" => {
                 // An unacknowledged write may or may not have been applied.
                 let replaced = |sent: &LoggedRequest<Op>| {
-                    self.log.for_key(key).any(|later| {
+                    self.log.requests_for_key(key).any(|later| {
                         let replaces = later.op.effect == Effect::Set || is_stored(later);
                         later.is_acknowledged() && replaces && later.is_after(sent)
                     })
                 };
                 let possible: Vec<_> = self
                     .log
-                    .for_key(key)
+                    .requests_for_key(key)
                     .filter(|sent| !replaced(sent))
                     .collect();
                 let text = |id: usize| Some(RedisValue::String(format!("v{id}").into()));
@@ -412,7 +415,7 @@ impl RedisWorkload {
             id: self.log.sent.len(),
             effect,
             node,
-            region: region_of(node, world.profile.regions),
+            region: node_region(node, world.profile.regions),
             must_succeed: world.fault_log.must_serve(node) && effect != Effect::CreateBucket,
             number: None,
             read_fallback: false,
@@ -476,7 +479,10 @@ pub(crate) fn had_no_faults(world: &World) -> bool {
 
 /// Reads a value after convergence. Returns an error message if the response is not a Redis value.
 fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
-    match world.read_at_rest(BUCKET_NAME, key).map(Response::of_key) {
+    match world
+        .read_at_rest(BUCKET_NAME, key)
+        .map(Response::into_key_response)
+    {
         Some(Ok(KeyResponse::Absent)) => Ok(None),
         Some(Ok(KeyResponse::Found(KeyContent::Crdt(crdt)))) => match Value::decode(&crdt.value) {
             Ok(Value::Redis(value)) => Ok(Some(value)),
@@ -516,7 +522,7 @@ impl Workload for RedisWorkload {
         }
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let regions = world.profile.regions;
-        let region = (regions > 1).then(|| region_of(node, regions));
+        let region = (regions > 1).then(|| node_region(node, regions));
         let is_created = self.log.sent.iter().any(LoggedRequest::is_acknowledged);
         let (key, effect, request) = if is_created {
             self.next_request(world, region)
@@ -547,7 +553,7 @@ impl Workload for RedisWorkload {
             ));
         }
         let has_changed = matches!(response, Response::Rejected(Rejection::ConditionFailed(_)));
-        match (sent.op.effect, sent.op.id, response.of_key()) {
+        match (sent.op.effect, sent.op.id, response.into_key_response()) {
             (Effect::Read, id, Ok(value)) => self.continue_script(world, id, value),
             (Effect::Read, ..) => {}
             (_, _, Ok(KeyResponse::Replies(replies))) => {

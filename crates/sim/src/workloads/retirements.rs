@@ -22,7 +22,7 @@ use super::log::Log;
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::random::stream;
 use crate::requests::{read_options, set_bucket, write_one};
-use crate::topology::region_of;
+use crate::topology::node_region;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
@@ -31,13 +31,14 @@ use crate::world::rpc::{CALLER_BITS, NodeResponse};
 /// The first caller id of this workload.
 const CALLERS: u64 = 11 << CALLER_BITS;
 const STEP_US: u64 = 200_000;
-/// The number of steps for each race. Its two requests are sent in the first [`RACE_STEPS`].
+/// The number of script steps per race. The region removal and the bucket creation are both
+/// requested in the first [`RACE_STEPS`].
 const STEPS: u64 = 120;
 const RACE_STEPS: u64 = 3;
-/// The client puts and lists until this step. A layout change that does not stall has finished by
-/// then.
+/// The script step until which the client puts and lists keys. A layout change that does not stall
+/// has finished by then.
 const PUT_STEPS: u64 = 40;
-/// From this step on, the operator brings the region back.
+/// The script step from which the operator brings the region back.
 const RETURN_STEP: u64 = 80;
 const RACES: u64 = 3;
 /// The total duration of all races, in microseconds.
@@ -71,13 +72,14 @@ enum Op {
 pub(crate) struct RetirementWorkload {
     rng: ChaCha12Rng,
     steps: u64,
-    /// The steps in which the operator and the client begin the current race.
+    /// The script steps at which the operator and the client send their requests in the current
+    /// race.
     starts: [u64; 2],
     races: Vec<RaceScenario>,
     log: Log<Op>,
 }
 
-fn bucket_of(race: usize) -> String {
+fn bucket_name(race: usize) -> String {
     format!("retiring-{race}")
 }
 
@@ -107,7 +109,7 @@ impl RetirementWorkload {
 
     /// Puts a new key or lists the bucket, at each node that knows the bucket.
     fn put_or_list(&mut self, world: &mut World, race: usize) {
-        let bucket = bucket_of(race);
+        let bucket = bucket_name(race);
         for node in 0..world.cluster.hosts.len() {
             let known = world.cluster.hosts[node].node.as_ref();
             let generation = known.map_or(0, |node| node.generation_of(&bucket));
@@ -141,7 +143,7 @@ impl RetirementWorkload {
     fn drop_bucket(&mut self, world: &mut World, race: usize) {
         self.races[race].is_dropped = true;
         self.send(world, String::new(), Op::Other, |world, node| {
-            let bucket = bucket_of(race);
+            let bucket = bucket_name(race);
             let action = BucketAction::Drop;
             let table = world.cluster.hosts[node].node.as_ref()?.inspect().buckets();
             let exists = table.iter().any(|e| e.name == bucket && e.is_in_use());
@@ -155,14 +157,14 @@ impl RetirementWorkload {
             .iter()
             .enumerate()
             .filter(|(_, race)| !race.is_dropped && !race.acknowledged.is_empty())
-            .map(|(index, race)| (bucket_of(index), &race.acknowledged[..]))
+            .map(|(index, race)| (bucket_name(index), &race.acknowledged[..]))
     }
 
     /// Checks that no node has retired the only layouts that store acknowledged puts.
     fn check_layouts(&self, world: &mut World) {
         let region = retiring_region(world);
         let has_region = |layout: &Layout| layout.regions().any(|name| name == region);
-        let nodes = || world.cluster.running();
+        let nodes = || world.cluster.running_nodes();
         // A node that is behind may still use the layout of an earlier retirement.
         let latest = nodes()
             .map(Node::layouts)
@@ -219,7 +221,7 @@ impl Workload for RetirementWorkload {
                 ..PropertyChanges::default()
             };
             self.send(world, String::new(), Op::Other, |_, _| {
-                Some(set_bucket(bucket_of(race), changes))
+                Some(set_bucket(bucket_name(race), changes))
             });
         }
         if step < PUT_STEPS {
@@ -245,11 +247,11 @@ impl Workload for RetirementWorkload {
         match (sent.op, &reply.response) {
             (Op::Put { race, generation }, Response::Keys(_)) => {
                 // After a crash, the node may have forgotten the bucket, and used the defaults.
-                let mut nodes = world.cluster.running();
-                let bucket = bucket_of(race);
+                let mut nodes = world.cluster.running_nodes();
+                let bucket = bucket_name(race);
                 if nodes.any(|node| {
                     node.inspect()
-                        .stored_in(&bucket, generation, &sent.key)
+                        .stored_in_generation(&bucket, generation, &sent.key)
                         .is_some()
                 }) {
                     self.races[race].acknowledged.push(sent.key.clone());
@@ -262,7 +264,7 @@ impl Workload for RetirementWorkload {
             {
                 let mut expected = self.races[race].acknowledged[..keys].iter();
                 if let Some(key) = expected.find(|key| !page.keys.contains(key)) {
-                    let violation = format!("a listing of {} lacks {key}", bucket_of(race));
+                    let violation = format!("a listing of {} lacks {key}", bucket_name(race));
                     world.violations.push(violation);
                 }
             }
@@ -299,5 +301,5 @@ impl Workload for RetirementWorkload {
 
 /// Returns the region that the operator removes.
 fn retiring_region(world: &World) -> &'static str {
-    region_of(1, world.profile.regions)
+    node_region(1, world.profile.regions)
 }

@@ -58,7 +58,7 @@ pub(crate) struct SequenceWorkload {
     clients: BTreeMap<usize, Client>,
 }
 
-fn key_of(number: usize) -> String {
+fn key_name(number: usize) -> String {
     format!("sequence-{number}")
 }
 
@@ -66,7 +66,7 @@ fn number_reply(number: i64) -> Response {
     KeyResponse::Replies(Reply::encode(&[Reply::Int(number)])).into()
 }
 
-fn caller_of(number: usize, request: u64) -> u64 {
+fn caller_id_for_request(number: usize, request: u64) -> u64 {
     CALLERS + number as u64 * REQUESTS_MAX + request
 }
 
@@ -93,7 +93,7 @@ impl SequenceWorkload {
             ..Options::default()
         };
         let operation = command(client.script.0[client.acknowledged]);
-        let keys = vec![change_write(BUCKET_NAME, &key_of(number), &[operation])];
+        let keys = vec![change_write(BUCKET_NAME, &key_name(number), &[operation])];
         Write { keys, options }
     }
 
@@ -133,7 +133,7 @@ impl Workload for SequenceWorkload {
         }
         if !self.has_bucket {
             let create = set_bucket(BUCKET_NAME, properties_with_kind(BucketKind::Redis));
-            return self.send(world, caller_of(number, 0), create);
+            return self.send(world, caller_id_for_request(number, 0), create);
         }
         let client = self.clients.entry(number).or_insert(Client {
             script: SCRIPTS[number % SCRIPTS.len()],
@@ -141,7 +141,7 @@ impl Workload for SequenceWorkload {
             requests: 0,
         });
         if client.acknowledged < 2 && client.requests < REQUESTS_MAX {
-            let caller = caller_of(number, client.requests);
+            let caller = caller_id_for_request(number, client.requests);
             let write = self.next_write(number);
             self.send(world, caller, Request::Write(write));
         }
@@ -158,7 +158,7 @@ impl Workload for SequenceWorkload {
             self.has_bucket |= outcome == Outcome::Ok;
             return;
         };
-        if caller != caller_of(number, client.requests) {
+        if caller != caller_id_for_request(number, client.requests) {
             return; // The request has already completed.
         }
         client.requests += 1;
@@ -184,7 +184,7 @@ impl Workload for SequenceWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let keys = self.clients.keys().map(|number| key_of(*number));
+        let keys = self.clients.keys().map(|number| key_name(*number));
         keys.map(|key| (BUCKET_NAME.to_owned(), key)).collect()
     }
 
@@ -194,7 +194,7 @@ impl Workload for SequenceWorkload {
         }
         for (number, client) in self.clients.iter().filter(|(_, c)| c.acknowledged == 2) {
             let (writes, read, reply) = client.script;
-            let key = key_of(*number);
+            let key = key_name(*number);
             let response = world.submit_and_wait(Request::Get(Get {
                 commands: Some(vec![command(read).encode()]),
                 ..Get::new(BUCKET_NAME, &key, read_options(Quorum::All))

@@ -26,7 +26,7 @@ use crate::history::Outcome;
 use crate::profile::Mutant;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, properties_with_kind, set_bucket};
-use crate::topology::region_of;
+use crate::topology::node_region;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
@@ -90,7 +90,7 @@ pub(crate) struct TransferWorkload {
     torn: Vec<(String, Vec<i64>)>,
 }
 
-fn key_of(tag: &str, name: &str) -> String {
+fn key_name(tag: &str, name: &str) -> String {
     format!("{{{tag}}}:{name}")
 }
 
@@ -157,7 +157,7 @@ impl TransferWorkload {
             writes.push(KeyWrite {
                 condition: read.map(|_| Condition::Unchanged),
                 context: read.map(|(_, context)| context.clone()),
-                ..KeyWrite::new(BUCKET_NAME, key_of(tag, KEYS[index]), change)
+                ..KeyWrite::new(BUCKET_NAME, key_name(tag, KEYS[index]), change)
             });
         }
         writes
@@ -176,7 +176,7 @@ impl TransferWorkload {
             )]
         } else if op.reads_key() {
             options.before_write = true;
-            let key = key_of(&tag, KEYS[op.read.len()]);
+            let key = key_name(&tag, KEYS[op.read.len()]);
             vec![Request::Get(Get::new(BUCKET_NAME, key, options))]
         } else {
             let mut keys = self.draw_writes(&tag, &op, world.profile.mutant);
@@ -188,7 +188,8 @@ impl TransferWorkload {
                 .collect()
         };
         for (index, request) in requests.into_iter().enumerate() {
-            // The second part of a torn script does not count as another success.
+            // If a mutant has split a script into two requests, the second does not count as
+            // another success.
             let op = match index {
                 0 => op.clone(),
                 _ => Op {
@@ -212,7 +213,7 @@ impl TransferWorkload {
                 && !sent.op.reads_key()
         });
         let duplicates = done.filter(|LoggedRequest { key, op, .. }| {
-            !seen.insert((key, region_of(op.node, regions), op.read[0].0))
+            !seen.insert((key, node_region(op.node, regions), op.read[0].0))
         });
         duplicates
             .map(|sent| format!("{sent:?} has succeeded, but its count had changed"))
@@ -297,7 +298,7 @@ impl Workload for TransferWorkload {
     fn keys(&self) -> Vec<(String, String)> {
         self.tags()
             .into_iter()
-            .flat_map(|tag| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_of(&tag, name))))
+            .flat_map(|tag| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_name(&tag, name))))
             .collect()
     }
 
@@ -322,8 +323,8 @@ impl Workload for TransferWorkload {
         }
         for tag in self.tags() {
             let amounts = ["from", "to"].map(|name| {
-                let response = world.read_at_rest(BUCKET_NAME, &key_of(&tag, name))?;
-                Some(number_and_context(response.of_key().ok()?)?.0)
+                let response = world.read_at_rest(BUCKET_NAME, &key_name(&tag, name))?;
+                Some(number_and_context(response.into_key_response().ok()?)?.0)
             });
             if !matches!(amounts, [Some(from), Some(to)] if from + to == 0) {
                 let violation = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");

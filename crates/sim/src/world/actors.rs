@@ -46,7 +46,7 @@ pub(crate) trait Workload {
         false
     }
 
-    /// The buckets and keys whose replicas must be equal at rest.
+    /// Returns the buckets and keys whose replicas must be equal after convergence.
     fn keys(&self) -> Vec<(String, String)>;
 
     /// The operations for the [`oracle`](crate::oracle), including those in flight.
@@ -54,7 +54,7 @@ pub(crate) trait Workload {
         Box::new(std::iter::empty())
     }
 
-    /// Checks the values at rest. All clients have ended by then.
+    /// Checks the values after convergence. All clients have finished by then.
     fn check(&mut self, _: &mut World) {}
 }
 
@@ -87,7 +87,7 @@ pub(crate) trait Checker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>);
 }
 
-/// An event that is published to all actors. Each `usize` is a node.
+/// An event that is published to all workloads, faults and checkers. Each `usize` is a node index.
 #[derive(Clone, Copy)]
 pub(crate) enum Observation<'a> {
     /// A node is about to start.
@@ -136,15 +136,15 @@ pub(crate) enum SyncPoint {
         gap_us: u64,
         bursts: u64,
     },
-    /// Scripted faults begin now, and take no step from `ends_at` on.
+    /// Scripted faults begin now, and stop acting at `ends_at`.
     Inject { ends_at: u64 },
     /// Transient faults end now.
     Revert,
-    /// A scripted fault has reached `ends_at`.
+    /// A scripted fault has reached the end time that [`SyncPoint::Inject`] gave it.
     Deadline,
 }
 
-/// An actor's requirements on the run or on other actors.
+/// A requirement that a workload or fault places on the run, or on other workloads and faults.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ActorRequirement {
     /// At most one node's clock may jump.
@@ -167,14 +167,15 @@ pub(crate) enum ActorRequirement {
     TimeToExpire,
     /// After the faults, nodes need time to compare their bucket tables.
     TimeToCompareTables,
-    /// At rest, watchers need time to catch up without a notification.
+    /// After convergence, watchers need time to catch up without a notification.
     TimeToWatch,
 }
 
 /// When clients create their buckets, in microseconds.
 pub(crate) const START_US: u64 = 300_000;
 
-/// The actors of a run, in the order in which they are called. A running actor is `None`.
+/// The workloads, faults and checkers of a run, in the order in which they are called. An entry is
+/// `None` while it is running.
 #[derive(Default)]
 pub(crate) struct ActorRegistry {
     workloads: Vec<Option<Box<dyn Workload>>>,
@@ -229,7 +230,7 @@ impl ActorRegistry {
     }
 
     /// The keys that workloads use in a bucket.
-    pub(crate) fn keys_in(&self, bucket: &str) -> Vec<String> {
+    pub(crate) fn keys_in_bucket(&self, bucket: &str) -> Vec<String> {
         let keys = self.workloads().flat_map(|workload| workload.keys());
         keys.filter_map(|(name, key)| (name == bucket).then_some(key))
             .collect()

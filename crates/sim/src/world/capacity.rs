@@ -67,7 +67,7 @@ impl NodeQueues {
     /// Returns the time needed to write the new commits to disk, in microseconds.
     pub(super) fn write(&mut self, disk: &MemoryDisk) -> u64 {
         let before = std::mem::replace(&mut self.disk_bytes, disk.committed_bytes());
-        // A replaced disk starts a new count.
+        // A replaced disk restarts its byte count, so the difference must not underflow.
         self.disk_bytes.saturating_sub(before) / DISK_BYTES_PER_US
     }
 
@@ -82,7 +82,7 @@ impl NodeQueues {
 }
 
 /// Returns the CPU time that handling an input takes.
-pub(crate) fn cost_of(input: &Input) -> Duration {
+pub(crate) fn input_cpu_cost(input: &Input) -> Duration {
     Duration::from_micros(match input {
         Input::Message(_, Message::Reply(..) | Message::Response(..)) => 0,
         Input::Request(..) | Input::Message(..) | Input::Wake => WORK_US,

@@ -16,7 +16,7 @@ use super::host::Host;
 use crate::clients::BUCKET;
 use crate::focus::TargetScenario;
 use crate::profile::{Mutant, Profile};
-use crate::topology::{HOME, first_on_machine, node_spec, region_of};
+use crate::topology::{HOME, first_on_machine, node_region, node_spec};
 
 /// The secret that signs the cluster's contexts.
 pub(crate) const SECRET: [u8; 32] = [7; 32];
@@ -79,7 +79,7 @@ impl Cluster {
         self.limits.ttl_skew_max.as_micros() as u64
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         self.hosts.iter().filter_map(|host| host.node.as_ref())
     }
 
@@ -90,14 +90,14 @@ impl Cluster {
     }
 
     /// Returns the nodes that faults may target. In `lifecycle`, most hosts have no node installed.
-    pub(crate) fn installed(&self) -> Vec<usize> {
+    pub(crate) fn installed_nodes(&self) -> Vec<usize> {
         (0..self.hosts.len())
             .filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
             .collect()
     }
 
     pub(crate) fn all_installed_are_running(&self) -> bool {
-        self.running().count() == self.installed().len()
+        self.running_nodes().count() == self.installed_nodes().len()
     }
 
     /// Whether a node has the directory that `quorate init` created.
@@ -128,7 +128,7 @@ impl Cluster {
                 n: self.profile.copies,
                 ..BucketDefaults::default()
             },
-            // These limits are small, so that work is divided into several slices, with other
+            // These limits are small, so that background work runs in several batches, with other
             // events in between.
             limits: Limits {
                 slice_units: 10,
@@ -137,12 +137,14 @@ impl Cluster {
                 // On half of the nodes, the active keys do not fit into the cache.
                 dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],
                 carried_tombstone_bytes_max: self.carried_tombstone_bytes_max(variant),
-                // The values are short. Some nodes write no headers.
+                // Simulated values are short, so a low threshold is needed to get record headers in
+                // Merkle leaves. With 256, a node writes none.
                 header_value_bytes_min: [1, 1, 256][variant % 3],
                 snapshot_items_min: [2, 2, 2, 3, 4, 8, 16, self.limits.snapshot_items_min]
                     [choice(3)],
                 chunk_ids_max: [1, 2, 3][variant % 3],
-                // The small caches hold one or two records with a few items, or with tens of them.
+                // The small record cache sizes hold one or two records, with either a few items or
+                // tens of items.
                 record_cache_bytes: match choice(4) {
                     0 => 0,
                     1 => 2_000,
@@ -163,7 +165,7 @@ impl Cluster {
     }
 
     /// Returns the size limit for the tombstones that a node's overwrites carry. With 0, which some
-    /// seeds use on all nodes, garbage collection purges the tombstones of all replaced values.
+    /// runs use on all nodes, garbage collection purges the tombstones of all replaced values.
     fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
         // Late merges are dangerous mostly for tombstones that do not travel with their values.
         let has_late_merges = self.profile.focus == Some(TargetScenario::LateMerges);
@@ -189,8 +191,8 @@ impl Cluster {
             .expect("a valid node")
     }
 
-    /// Whether the receiver's feature level permits this message. A real driver learns that level
-    /// from the handshake.
+    /// Whether the receiver's feature level permits this message. A real server learns that level
+    /// from the connection handshake.
     pub(crate) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
         let level = quorate_node::max_feature_level(self.hosts[to].feature_levels);
         let sender = self.hosts[from].node.as_ref();
@@ -217,7 +219,7 @@ impl Cluster {
     /// Whether two nodes are in different regions.
     pub(crate) fn is_cross_region(&self, one: usize, other: usize) -> bool {
         let regions = self.profile.regions;
-        region_of(one, regions) != region_of(other, regions)
+        node_region(one, regions) != node_region(other, regions)
     }
 
     /// The layouts that any running node uses, without duplicates, in ascending order of version.
@@ -242,7 +244,7 @@ impl Cluster {
     /// Whether all nodes use the latest layout, and no change is in progress.
     pub(crate) fn is_layout_settled(&self) -> bool {
         let latest = self.layouts().pop().map(|l| l.version());
-        self.running().all(|node| {
+        self.running_nodes().all(|node| {
             let known = node.layouts();
             known.changes.is_empty() && Some(known.current.version()) == latest
         })
@@ -250,7 +252,7 @@ impl Cluster {
 
     /// Whether a running node uses a layout with this node.
     pub(crate) fn is_in_a_live_layout(&self, i: usize) -> bool {
-        self.running()
+        self.running_nodes()
             .any(|node| node.layouts().node(NodeId(i as u64)).is_some())
     }
 
@@ -287,7 +289,7 @@ impl Cluster {
     }
 
     /// The primaries of a partition according to one layout.
-    pub(crate) fn replicas_in(&self, layout: &Layout, partition: Partition) -> Vec<usize> {
+    pub(crate) fn replicas_in_layout(&self, layout: &Layout, partition: Partition) -> Vec<usize> {
         let preference = layout.preference(partition, &self.default_keyspace());
         preference
             .primaries
@@ -317,7 +319,7 @@ impl Cluster {
     }
 
     /// The primaries of a key in all layouts that any node uses.
-    pub(crate) fn replicas_of(&self, key: &str) -> Vec<usize> {
+    pub(crate) fn replicas_of_key(&self, key: &str) -> Vec<usize> {
         self.replicas_of_partition(self.settled_layout.partition_of(BUCKET, key.as_bytes()))
     }
 
@@ -343,7 +345,7 @@ impl Cluster {
 
     /// Returns the bucket generations to which a context may belong, most likely first.
     pub(crate) fn possible_generations(&self, bucket: &str) -> impl Iterator<Item = u32> {
-        self.running()
+        self.running_nodes()
             .map(move |node| node.generation_of(bucket))
             .chain(0..1 << 20)
     }

@@ -91,7 +91,7 @@ pub(crate) struct PendingShutdown {
 #[derive(Default)]
 pub(crate) struct EventQueue {
     sequence: u64,
-    /// Events are boxed, because the map moves its entries.
+    /// The events by time and insertion number. They are boxed, because the map moves its entries.
     events: BTreeMap<(u64, u64), Box<Event>>,
 }
 

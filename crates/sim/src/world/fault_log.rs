@@ -17,7 +17,7 @@ pub(crate) const STARTING_US: u64 = 1_500_000;
 pub(crate) struct FaultScope {
     /// The fault kinds that may be injected.
     pub(crate) kinds: Vec<FaultKind>,
-    /// Whether this seed has no faults, so that every message arrives promptly.
+    /// Whether this run has no faults, so that every message arrives promptly.
     pub(crate) is_calm: bool,
     /// Whether a read before a write may fail, or take so long that the write continues without it.
     pub(crate) reads_may_fail: bool,
@@ -40,7 +40,7 @@ impl FaultScope {
                 && profile.focus.is_none(),
             reads_may_fail: !faults.has_reliable_reads() || has_operators,
             may_declare_dead: profile.changes && !profile.restarts && !loses_data,
-            late_us: faults.late_ms() * 1_000,
+            late_us: faults.message_delay_ms_max() * 1_000,
         }
     }
 
@@ -104,7 +104,8 @@ impl FaultLog {
         !self.losses.is_empty() || !self.lost_disks.is_empty()
     }
 
-    /// Whether the values at rest are unpredictable, because nodes are gone or clocks were wrong.
+    /// Whether the final values are unpredictable, because nodes were permanently lost or clocks
+    /// were wrong.
     pub(crate) fn has_unpredictable_values(&self) -> bool {
         self.disaster.is_some() || !self.clocks_jumped.is_empty()
     }
@@ -142,7 +143,7 @@ impl MultiNodeLoss {
     /// Marks the earlier writes that may be lost: all bucket drops, all writes to the affected
     /// keys, and all writes not guaranteed to be on two primaries, since their fallbacks may have
     /// been lost too.
-    pub(crate) fn excuse(&self, history: &mut [Operation]) {
+    pub(crate) fn waive_lost_writes(&self, history: &mut [Operation]) {
         let before = history.iter_mut().filter(|op| op.start <= self.at);
         for op in before.filter(|op| op.kind.is_write()) {
             op.fragile |= op.kind == Kind::Drop || op.strict.0 < 2 || self.keys.contains(&op.key);

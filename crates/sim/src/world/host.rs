@@ -37,7 +37,7 @@ pub(crate) struct Host {
     /// How often the node has started.
     pub(crate) epoch: u64,
     pub(crate) paused: bool,
-    /// The events that arrived during the pause.
+    /// The events that arrived while the node was paused.
     pub(super) missed: Vec<Event>,
     /// Whether the disk is busy.
     pub(super) syncing: bool,
@@ -45,13 +45,13 @@ pub(crate) struct Host {
     pub(super) disk_failed: bool,
     /// The times of the scheduled wake-ups. Another is scheduled only if it precedes all of them.
     pub(super) wakes: BTreeSet<u64>,
-    /// Whether its disk is nearly full.
+    /// Whether the disk is nearly full.
     pub(crate) full: bool,
-    /// Reads from its disk hang until this time.
+    /// The time until which disk reads hang.
     pub(crate) reads_hang_until: u64,
-    /// The chance that reads from its disk fail while the node handles one input.
+    /// The chance that disk reads fail while the node handles one input.
     pub(crate) reads_fail: f64,
-    /// The permanent error of its clock, in milliseconds.
+    /// The permanent error of the node's clock, in milliseconds.
     pub(crate) offset_ms: i64,
     /// The additional clock error during a clock jump, in milliseconds.
     pub(crate) jump_ms: i64,

@@ -43,12 +43,12 @@ use crate::profile::{Mutant, Profile};
 pub(crate) const CONNECTION_CHECK_US: u64 = 50_000;
 /// The interval of [`Observation::Poll`].
 pub(crate) const STATUS_US: u64 = 700_000;
-/// How long each step after healing lasts. Within this time, every message in flight arrives or
-/// expires.
+/// How long the cluster is left to settle in each stage after healing. Within this time, every
+/// message in flight arrives or expires.
 pub(crate) const SETTLE_US: u64 = 6_000_000;
 /// How often each node receives its host statistics and the wall-clock time.
 pub(crate) const HOST_STATS_US: u64 = 1_000_000;
-/// Maximum number of events in a run. No regular seed reaches it, so a run that does is in an
+/// Maximum number of events in a run. No regular run comes close, so reaching it indicates an
 /// endless loop.
 const STEPS_MAX: u64 = 20_000_000;
 /// The maximum number of sequential record pages that a bootstrap or recovery may need.
@@ -78,7 +78,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates a world without actors. No node runs before [`World::boot`].
+    /// Creates a world without workloads, faults or checkers. No node runs before [`World::boot`].
     pub(crate) fn new(
         profile: &Profile,
         rng: ChaCha12Rng,
@@ -122,7 +122,7 @@ impl World {
     /// Ends the fault phase and repairs all faults, except that cross-region links may remain slow.
     pub(crate) fn heal(&mut self) {
         self.healing = true;
-        self.fault_log.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
+        self.fault_log.clocks_right_from = self.now + 1_000 * self.faults.message_delay_ms_max();
         self.faults = FaultModel {
             os_durability: self.faults.os_durability,
             slow_link_delay_us: self.faults.slow_link_delay_us,
@@ -194,7 +194,7 @@ impl World {
         self.schedule(delay_us, Event::Timer(TypeId::of::<F>()));
     }
 
-    /// Notifies all actors, except those that are running.
+    /// Passes an observation to all workloads, faults and checkers, except those that are running.
     pub(crate) fn publish(&mut self, observation: Observation<'_>) {
         ActorRegistry::each_checker(self, |checker, world| checker.observe(world, observation));
         ActorRegistry::each_workload(self, |workload, world| workload.observe(world, observation));
@@ -293,7 +293,7 @@ impl World {
             && !deduct_queue_time(message, self.now - arrived)
         {
             if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message {
-                self.input(i, Input::MergeDropped(merge.clone()));
+                self.handle_input(i, Input::MergeDropped(merge.clone()));
             }
         } else {
             self.execute(event);
@@ -351,12 +351,12 @@ impl World {
                     workload.on_return(world, caller, response)
                 });
             }
-            Event::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
+            Event::DiskDone { node, epoch, seq } => self.on_disk_done(node, epoch, seq),
             Event::Prefetched {
                 node,
                 epoch,
                 ticket,
-            } => self.prefetched(node, epoch, ticket),
+            } => self.on_prefetch_done(node, epoch, ticket),
             Event::Wake { node, epoch } => {
                 if self.cluster.running_epoch(node) == Some(epoch) {
                     let host = &mut self.cluster.hosts[node];
@@ -365,9 +365,9 @@ impl World {
                     // due.
                     let wake_at = host.node.as_ref().and_then(Node::wake_at);
                     if wake_at.is_some_and(|at| at.0 <= self.now) {
-                        self.input(node, Input::Wake);
+                        self.handle_input(node, Input::Wake);
                     } else {
-                        self.after_input(node);
+                        self.schedule_follow_up_events(node);
                     }
                 }
             }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, Expiry, Record, Sibling};
-use quorate_crdt::{header_of, sole_value};
+use quorate_crdt::{record_header, sole_value};
 use quorate_node::{Input, Node, Overwrite};
 use quorate_protocol::{
     Action, BucketAction, BucketKind, DotStatus, Header, KeyWrite, LayoutReply, LayoutRequest,
@@ -18,10 +18,10 @@ use quorate_storage::{Batch, DurabilityLevel, Family, Op as RowOp, OpKind, Stora
 use super::World;
 use super::host::Host;
 use crate::clients::BUCKET;
-use crate::formats::{DIGEST_BYTES, record_row_of, value_ids};
+use crate::formats::{DIGEST_BYTES, record_key_for_leaf, value_ids};
 use crate::id_chunks::sealed_chunks;
 use crate::profile::Mutant;
-use crate::record_rows::{assemble, peek_record};
+use crate::record_rows::{assemble_record, peek_record};
 use crate::requests::properties_with_kind;
 
 /// The storage key suffix of an actor's first dot clock page. Later pages end with their first
@@ -113,7 +113,8 @@ fn keep_dropped_leaves(batch: &mut Batch) {
 }
 
 fn keep_purged_records(batch: &mut Batch) {
-    // After a range of records, a second pass deletes their snapshots.
+    // After deleting a range of records, a keyspace purge deletes their snapshots in a second pass.
+    // Discard both kinds of batch.
     let has = |family| batch.ops().any(|op| op.family == family);
     if find_range_delete(batch, Family::Records).is_some()
         || (has(Family::Snapshots) && !has(Family::Records))
@@ -123,7 +124,7 @@ fn keep_purged_records(batch: &mut Batch) {
 }
 
 /// Returns the keys and values that a batch puts into this column family.
-fn puts_in(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
+fn batch_puts(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
     batch
         .ops()
         .filter_map(|op| match &op.kind {
@@ -135,8 +136,8 @@ fn puts_in(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
 
 /// Returns the record that a batch stores in this row, if it writes the full record rather than a
 /// delta. That is the case whenever a record becomes large.
-fn record_in(batch: &Batch, row: &[u8]) -> Option<Record> {
-    assemble(
+fn full_record_in_batch(batch: &Batch, row: &[u8]) -> Option<Record> {
+    assemble_record(
         |family| match &batch.ops().filter(|op| op.covers(family, row)).last()?.kind {
             OpKind::Put(value) => Some(value.clone()),
             _ => None,
@@ -145,8 +146,8 @@ fn record_in(batch: &Batch, row: &[u8]) -> Option<Record> {
 }
 
 fn mark_all_self_contained(batch: &mut Batch) {
-    for (row, _) in puts_in(batch, Family::Records) {
-        if let Some(record) = record_in(batch, &row)
+    for (row, _) in batch_puts(batch, Family::Records) {
+        if let Some(record) = full_record_in_batch(batch, &row)
             && sole_value(&record).is_some()
         {
             // A self-contained record has only one row.
@@ -156,15 +157,16 @@ fn mark_all_self_contained(batch: &mut Batch) {
     }
 }
 
-/// Gives the leaf of a record with siblings the header of its first value. The digest is correct.
+/// Stores the record header of the first value in the Merkle leaf of a record with siblings. The
+/// leaf's digest remains correct.
 fn keep_stale_header(batch: &mut Batch) {
-    for (row, leaf) in puts_in(batch, Family::Trees) {
-        if let Some(record) = record_in(batch, &record_row_of(&row))
+    for (row, leaf) in batch_puts(batch, Family::Trees) {
+        if let Some(record) = full_record_in_batch(batch, &record_key_for_leaf(&row))
             && let [first, _, ..] = record.live()
             && sole_value(&record).is_none()
         {
             let before = Record::from_parts(vec![first.clone()], record.tombstones().clone());
-            if let Some(header) = header_of(&before.into_self_contained()) {
+            if let Some(header) = record_header(&before.into_self_contained()) {
                 let stale = [&leaf[..DIGEST_BYTES], &header.encode()].concat();
                 batch.put(Family::Trees, row, stale);
             }
@@ -313,7 +315,7 @@ impl Mutator {
                 continue;
             };
             let tombstones = match mutant {
-                Mutant::CarryLastTombstone => self.own_tombstones(world, &sent),
+                Mutant::CarryLastTombstone => self.directly_replaced_tombstones(world, &sent),
                 Mutant::CarryBesideSiblings => all_tombstones(world, from, &change.key, &sent),
                 _ => return,
             };
@@ -326,7 +328,7 @@ impl Mutator {
 
     /// Returns the tombstones of only those values that a self-contained record's put replaced
     /// directly.
-    fn own_tombstones(&self, world: &World, sent: &Record) -> Option<DotSet> {
+    fn directly_replaced_tombstones(&self, world: &World, sent: &Record) -> Option<DotSet> {
         if !sent.is_self_contained() {
             return None;
         }
@@ -527,15 +529,15 @@ fn forged_reply(
             let known = world.cluster.hosts[to].node.as_ref()?.layouts();
             let replicas = world
                 .cluster
-                .replicas_in(known.newest(), merge.vnode.partition);
+                .replicas_in_layout(known.newest(), merge.vnode.partition);
             let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
             (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
         }
         (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
             let known = world.cluster.hosts[to].node.as_ref()?.layouts();
             let home = |layout: &Layout| layout.replication(&world.cluster.default_keyspace()).home;
-            // Dropping a relayed merge would also withhold the write from replicas that the owner
-            // waits for.
+            // Dropping a relayed merge would also withhold the write from replicas that the write
+            // owner waits for.
             let is_awaited = !merge.route.quiet && merge.route.forward_to.is_empty();
             let is_moving = home(&known.current) != home(known.newest());
             (is_awaited && is_moving && world.cluster.is_cross_region(from, to)).then_some(MERGED)
@@ -646,7 +648,7 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
 fn overwrite_corrupt_records(world: &World, i: usize) {
     let host = &world.cluster.hosts[i];
     let Some(node) = &host.node else { return };
-    let mut keys = world.actors.keys_in(BUCKET).into_iter();
+    let mut keys = world.actors.keys_in_bucket(BUCKET).into_iter();
     let rows = host.disk.keys(Family::Records);
     while let Some(key) = keys.find(|key| node.inspect().has_corrupt_record(BUCKET, key)) {
         for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {

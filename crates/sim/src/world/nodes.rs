@@ -9,7 +9,7 @@ use quorate_storage::{CommitEvent, CommitSeq, DurableWatermark};
 use rand::{Rng, RngCore};
 
 use super::actors::Observation;
-use super::capacity::cost_of;
+use super::capacity::input_cpu_cost;
 use super::events::{Event, PendingShutdown};
 use super::host::{EPOCH_MS, new_backlogs};
 use super::snapshot_mutants::InputHandler;
@@ -22,10 +22,10 @@ fn log_span(now_us: u64) -> tracing::span::EnteredSpan {
     tracing::error_span!("sim", time = ?Duration::from_micros(now_us)).entered()
 }
 
-/// The approximate record size, which is the read allowance per request in flight. During an
-/// overload with faults, one input such as a timeout can resume thousands of requests.
+/// The approximate record size under overload, and thus the extra bytes that a node may read per
+/// request in flight. With faults, one input such as a timeout can resume thousands of requests.
 const FLOOD_RECORD_BYTES: u64 = 256;
-/// The disk reserve of each node.
+/// The free disk space that each node keeps in reserve.
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
 /// How long a draining node waits for its peers' confirmations before it stops, as in the server.
 const DRAIN_US_MAX: u64 = 5_000_000;
@@ -127,8 +127,8 @@ impl World {
             && !self.cluster.hosts[node].paused
         {
             self.cluster.hosts[node].backlogs.set_closed(true);
-            self.admit_all(node);
-            self.input(node, Input::Drain);
+            self.admit_all_queued_requests(node);
+            self.handle_input(node, Input::Drain);
             let stop = PendingShutdown {
                 node,
                 epoch,
@@ -155,7 +155,7 @@ impl World {
             return self.schedule(CONNECTION_CHECK_US, Event::Drained(stop));
         }
         // A server also responds to the requests that it has queued while draining.
-        self.admit_all(i);
+        self.admit_all_queued_requests(i);
         self.publish(Observation::Drained(i));
         // The node stores the sums of its Merkle trees.
         drop(self.cluster.hosts[i].node.take().map(Node::into_storage));
@@ -166,7 +166,7 @@ impl World {
             let is_reachable =
                 !self.cluster.hosts[other].paused && self.network.is_link_up(i, other);
             if is_reachable && self.network.reset(other, i) {
-                self.input(other, Input::Down(NodeId(i as u64)));
+                self.handle_input(other, Input::Down(NodeId(i as u64)));
             }
         }
         // After the fault phase, restart immediately.
@@ -178,7 +178,7 @@ impl World {
         self.schedule(delay, Event::Start(i));
     }
 
-    pub(crate) fn input(&mut self, i: usize, input: Input) {
+    pub(crate) fn handle_input(&mut self, i: usize, input: Input) {
         if self.cluster.hosts[i].node.is_none() {
             return;
         }
@@ -191,7 +191,7 @@ impl World {
         };
         let before = host.disk.read_bytes();
         let mut out = Vec::new();
-        let cost = cost_of(&input);
+        let cost = input_cpu_cost(&input);
         let is_wake = matches!(input, Input::Wake);
         let is_flooded = self.profile.overload && self.profile.faults;
         let allowance = u64::from(is_flooded) * node.in_flight() as u64 * FLOOD_RECORD_BYTES;
@@ -221,13 +221,13 @@ impl World {
         self.publish(Observation::AfterInput(i));
         out.retain(|output| notifies || !matches!(output, Output::Changed(..)));
         for output in out {
-            self.output(i, output);
+            self.execute_output(i, output);
         }
         self.respond_to_notify_requests(i);
-        self.after_input(i);
+        self.schedule_follow_up_events(i);
     }
 
-    pub(super) fn after_input(&mut self, i: usize) {
+    pub(super) fn schedule_follow_up_events(&mut self, i: usize) {
         let host = &mut self.cluster.hosts[i];
         let Some(node) = &host.node else {
             return;
@@ -255,7 +255,7 @@ impl World {
         }
     }
 
-    pub(super) fn output(&mut self, i: usize, output: Output) {
+    pub(super) fn execute_output(&mut self, i: usize, output: Output) {
         match output {
             Output::Send(to, mut message) => {
                 self.mutator.mutate_sent(self, i, &mut message);
@@ -269,7 +269,9 @@ impl World {
             }
             Output::Changed(bucket, key) => {
                 let now = self.elapsed();
-                self.cluster.hosts[i].backlogs.changed(now, &bucket, key);
+                self.cluster.hosts[i]
+                    .backlogs
+                    .record_change(now, &bucket, key);
             }
             Output::LimitReached(..) => {}
             // The simulator does not enable these outputs.
@@ -298,7 +300,7 @@ impl World {
                 synced: committed,
             };
             self.cluster.hosts[i].syncing = true;
-            let delay = self.sync_delay().max(self.faults.sync_us_min(i));
+            let delay = self.draw_sync_delay_us().max(self.faults.sync_us_min(i));
             self.schedule(
                 delay,
                 Event::DiskDone {
@@ -307,13 +309,13 @@ impl World {
                     seq: committed,
                 },
             );
-            self.input(i, Input::Durable(lie));
+            self.handle_input(i, Input::Durable(lie));
             return;
         }
         self.cluster.hosts[i].syncing = true;
         let capacity = self.cluster.capacities.get_mut(i);
         let delay = capacity.map_or(0, |queues| queues.write(&self.cluster.hosts[i].disk))
-            + self.sync_delay().max(self.faults.sync_us_min(i));
+            + self.draw_sync_delay_us().max(self.faults.sync_us_min(i));
         self.schedule(
             delay,
             Event::DiskDone {
@@ -324,7 +326,7 @@ impl World {
         );
     }
 
-    fn sync_delay(&mut self) -> u64 {
+    fn draw_sync_delay_us(&mut self) -> u64 {
         if self.rng.random_bool(self.faults.sync_stall) {
             self.rng.random_range(0..1_000_000)
         } else {
@@ -332,7 +334,7 @@ impl World {
         }
     }
 
-    pub(super) fn disk_done(&mut self, i: usize, epoch: u64, seq: CommitSeq) {
+    pub(super) fn on_disk_done(&mut self, i: usize, epoch: u64, seq: CommitSeq) {
         if self.cluster.running_epoch(i) != Some(epoch) {
             return;
         }
@@ -354,12 +356,12 @@ impl World {
                 if self.profile.mutant == Some(Mutant::AckBeforeSync) {
                     self.schedule_sync(i); // The node already has this report.
                 } else {
-                    self.input(i, Input::Durable(durable_up_to));
+                    self.handle_input(i, Input::Durable(durable_up_to));
                 }
             }
             CommitEvent::DiskFailed(reason) => {
                 self.count("failed sync");
-                self.input(i, Input::DiskFailed(reason));
+                self.handle_input(i, Input::DiskFailed(reason));
                 let delay = self.rng.random_range(500_000..5_000_000);
                 self.cluster.hosts[i].disk_failed = true;
                 self.schedule(delay, Event::ReplaceDisk { node: i, epoch });
@@ -367,12 +369,12 @@ impl World {
         }
     }
 
-    pub(super) fn prefetched(&mut self, i: usize, epoch: u64, ticket: u64) {
+    pub(super) fn on_prefetch_done(&mut self, i: usize, epoch: u64, ticket: u64) {
         if self.cluster.running_epoch(i) == Some(epoch) {
             self.cluster.hosts[i].disk.finish_ticket(ticket);
             self.record_trace_event(b"prefetched", i, ticket);
             self.count("cold rows");
-            self.input(i, Input::Prefetched);
+            self.handle_input(i, Input::Prefetched);
         }
     }
 
@@ -449,7 +451,7 @@ impl World {
             clock_ms: self.clock_ms(i),
             ..HostStats::default()
         };
-        self.input(i, Input::HostStats(Box::new(host_stats)));
+        self.handle_input(i, Input::HostStats(Box::new(host_stats)));
         // Deferred background work must be safe under all other faults.
         let is_overloaded =
             self.cluster.hosts[i].seed[1].is_multiple_of(8) && !self.scope.is_calm && !self.healing;

@@ -14,7 +14,8 @@ use super::{CONNECTION_CHECK_US, SETTLE_US, World};
 use crate::profile::Mutant;
 use crate::requests::read_options;
 
-/// The lower bits of a caller id count requests. The higher bits identify the workload.
+/// The number of low bits of a caller id that count requests. The higher bits identify the
+/// workload.
 pub(crate) const CALLER_BITS: u32 = 44;
 /// The lowest caller id of the simulator's own requests.
 pub(crate) const OWN_CALLERS: u64 = 1 << 48;
@@ -51,7 +52,7 @@ impl World {
     /// Returns the nodes from which clients choose. A node that has just started on a replaced disk
     /// is repeated, so that it gets half of the requests.
     pub(crate) fn client_nodes(&self) -> Vec<usize> {
-        let mut nodes = self.cluster.installed();
+        let mut nodes = self.cluster.installed_nodes();
         if let Some(replaced) = self
             .fault_log
             .replaced
@@ -101,7 +102,7 @@ impl World {
 
     /// Sends a client's request to a node.
     pub(crate) fn submit(&mut self, node: usize, caller: u64, header: Header, request: Request) {
-        let delay = self.delay();
+        let delay = self.draw_latency_us();
         self.send_request(delay, node, Caller(caller), header, request);
     }
 
@@ -125,7 +126,7 @@ impl World {
 
     /// Sends a response to the client that waits for it.
     pub(crate) fn return_response(&mut self, caller: u64, response: Response) {
-        let delay = self.delay();
+        let delay = self.draw_latency_us();
         self.schedule(delay, Event::Return(caller, Some(response)));
     }
 
@@ -170,27 +171,29 @@ impl World {
             is_left: false,
         };
         self.requests.open.insert((i, caller.0), pending);
-        self.admit(i, caller, header, request);
+        self.admit_request(i, caller, header, request);
     }
 
-    /// Passes a request to a node, through admission control. Each workload is a flow.
-    fn admit(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
-        let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
+    /// Passes a request to a node, through admission control, which treats each workload as a
+    /// separate flow.
+    fn admit_request(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
+        let flow = Flow::for_client(&(caller.0 >> CALLER_BITS), false);
         let is_limited = caller.0 < OWN_CALLERS && self.profile.mutant != Some(Mutant::AdmitAll);
         if is_limited
             && let Some(capacity) = self.cluster.capacities.get_mut(i)
-            && let Some(demand) = RequestCost::of(flow, &header, &request)
+            && let Some(demand) = RequestCost::for_request(flow, &header, &request)
         {
             capacity.permits.insert(caller, None);
             capacity
                 .admission
                 .push(Time(self.now), demand, (caller, header, request));
         } else {
-            self.input(i, Input::Request(caller, header, request));
+            self.handle_input(i, Input::Request(caller, header, request));
         }
     }
 
-    /// Whether a node has more events than one iteration handles. Always false without faults.
+    /// Whether a node has more queued events than one event loop iteration handles. Always false
+    /// without faults.
     pub(super) fn has_backlog(&self, i: usize) -> bool {
         let mut events = self
             .cluster
@@ -203,7 +206,7 @@ impl World {
     }
 
     /// Passes all queued requests to a node that shuts down.
-    pub(super) fn admit_all(&mut self, i: usize) {
+    pub(super) fn admit_all_queued_requests(&mut self, i: usize) {
         if let Some(capacity) = self.cluster.capacities.get_mut(i) {
             capacity.admission.lift_limit();
             self.poll_admission(i, false);
@@ -228,11 +231,11 @@ impl World {
                         .charge(&permit, Duration::from_micros(WORK_US));
                     *open = Some(permit);
                     capacity.admitted_at = self.now;
-                    self.input(i, Input::Request(caller, header, request));
+                    self.handle_input(i, Input::Request(caller, header, request));
                 }
                 AdmissionDecision::Shed((caller, ..)) => {
                     self.count("request shed");
-                    self.output(
+                    self.execute_output(
                         i,
                         Output::Response(caller, Response::Rejected(Rejection::Overloaded)),
                     );
@@ -251,7 +254,7 @@ impl World {
             if let Some(capacity) = self.cluster.capacities.get_mut(i) {
                 capacity.finish(self.now, caller, None);
             }
-            self.input(i, Input::ClientsGone([caller].into()));
+            self.handle_input(i, Input::ClientsGone([caller].into()));
         }
     }
 
@@ -295,7 +298,7 @@ impl World {
         let version = node.described_layout().version();
         let responses = host
             .backlogs
-            .responses(now, version, |b| node.generation_of(b));
+            .take_responses(now, version, |b| node.generation_of(b));
         if let Some(buckets) = host.backlogs.take_watched_buckets() {
             node.listen_to(buckets);
         }

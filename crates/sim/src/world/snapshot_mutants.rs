@@ -38,7 +38,7 @@ impl InputHandler<'_> {
     }
 
     fn store_incoming_delta(&mut self, input: Input) {
-        let merge = self.large_merge(&input);
+        let merge = self.as_large_record_merge(&input);
         self.handle(None, input);
         if let Some(merge) = merge
             && let Some(mut head) = Head::peek(self.disk, &merge.row)
@@ -46,14 +46,15 @@ impl InputHandler<'_> {
             && head.delta != merge.head.delta
         {
             head.delta.merge(&merge.incoming);
-            self.set(Family::Records, &merge.row, Some(head.encode()));
+            self.overwrite_row(Family::Records, &merge.row, Some(head.encode()));
         }
     }
 
-    /// Restores the snapshot that a purge has replaced, and purges only the delta.
+    /// Restores the snapshot row that a tombstone purge has replaced, so that only the delta in the
+    /// head row is purged.
     fn purge_without_snapshot(&mut self, input: Input) {
         let before: Vec<_> = self
-            .heads()
+            .large_record_heads()
             .filter_map(|(row, head)| Some((self.disk.peek(Family::Snapshots, &row)?, row, head)))
             .collect();
         self.handle(None, input);
@@ -68,8 +69,8 @@ impl InputHandler<'_> {
                 if old.live() == new.live() && !purged.is_empty() {
                     head.delta.purge(&purged);
                     head.entries = new_head.entries;
-                    self.set(Family::Records, &row, Some(head.encode()));
-                    self.set(Family::Snapshots, &row, Some(snapshot));
+                    self.overwrite_row(Family::Records, &row, Some(head.encode()));
+                    self.overwrite_row(Family::Snapshots, &row, Some(snapshot));
                 }
             }
         }
@@ -78,7 +79,7 @@ impl InputHandler<'_> {
     /// After a rejected merge, forces a read that caches the rejected changes from a forged
     /// snapshot. The stored rows are unchanged.
     fn cache_rejected_merge(&mut self, mut input: Input) {
-        let merge = self.large_merge(&input);
+        let merge = self.as_large_record_merge(&input);
         let (Some(merge), Input::Message(from, message)) = (merge, &mut input) else {
             return self.handle(None, input);
         };
@@ -112,10 +113,10 @@ impl InputHandler<'_> {
     }
 
     fn ignore_missing_snapshot(&mut self, input: Input) {
-        // Corrupt snapshots are not missing.
+        // List the keys of all snapshot rows, so that corrupt ones do not count as missing.
         let present = self.disk.keys(Family::Snapshots);
         let missing: Vec<_> = self
-            .heads()
+            .large_record_heads()
             .filter(|(row, _)| {
                 !present.contains(row) && self.disk.peek(Family::Snapshots, row).is_none()
             })
@@ -123,25 +124,25 @@ impl InputHandler<'_> {
         self.handle_with_snapshots(missing, &Record::new(), input);
     }
 
-    /// Handles an input while `forged` temporarily replaces the snapshots of these heads. The
-    /// checkers never see the forged rows.
+    /// Handles an input while `forged` temporarily replaces the snapshots of the large records in
+    /// `heads`. The checkers never see the forged rows.
     fn handle_with_snapshots(&mut self, heads: Vec<(Bytes, Head)>, forged: &Record, input: Input) {
         let mut replaced = Vec::new();
         for (row, head) in heads {
             let forged = Some(Bytes::from([&head.checksum[..], &forged.encode()].concat()));
             let original = self.disk.peek(Family::Snapshots, &row);
-            self.set(Family::Snapshots, &row, forged.clone());
+            self.overwrite_row(Family::Snapshots, &row, forged.clone());
             replaced.push((row, forged, original));
         }
         self.handle(None, input);
         for (row, forged, original) in replaced {
             if self.disk.peek(Family::Snapshots, &row) == forged {
-                self.set(Family::Snapshots, &row, original);
+                self.overwrite_row(Family::Snapshots, &row, original);
             }
         }
     }
 
-    fn large_merge(&self, input: &Input) -> Option<LargeMerge> {
+    fn as_large_record_merge(&self, input: &Input) -> Option<LargeMerge> {
         let Input::Message(_, Message::Replica(_, _, ReplicaRequest::Merge(merge))) = input else {
             return None;
         };
@@ -157,14 +158,14 @@ impl InputHandler<'_> {
         })
     }
 
-    fn heads(&self) -> impl Iterator<Item = (Bytes, Head)> {
+    fn large_record_heads(&self) -> impl Iterator<Item = (Bytes, Head)> {
         self.disk
             .keys(Family::Records)
             .into_iter()
             .filter_map(|row| Head::peek(self.disk, &row).map(|head| (row, head)))
     }
 
-    fn set(&self, family: Family, row: &Bytes, value: Option<Bytes>) {
+    fn overwrite_row(&self, family: Family, row: &Bytes, value: Option<Bytes>) {
         let mut batch = Batch::new();
         match value {
             Some(value) => batch.put(family, row.clone(), value),

@@ -17,7 +17,7 @@ const REPAIR_US_MAX: u64 = 2_000_000;
 
 impl World {
     /// Draws the latency of a message, in microseconds.
-    pub(crate) fn delay(&mut self) -> u64 {
+    pub(crate) fn draw_latency_us(&mut self) -> u64 {
         if self.rng.random_bool(self.faults.straggler) {
             self.rng.random_range(0..2_000_000)
         } else {
@@ -36,7 +36,7 @@ impl World {
 
     /// Draws how long a message is queued for a cross-region link. Only merges that no client waits
     /// for are queued, because they have a lower priority.
-    fn queueing_us(&mut self, from: usize, to: usize, message: &Message) -> u64 {
+    fn draw_queueing_delay_us(&mut self, from: usize, to: usize, message: &Message) -> u64 {
         let is_background = matches!(
             message,
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.route.quiet
@@ -142,10 +142,10 @@ impl World {
             };
             let link = self.cluster.capacities.get_mut(from);
             let delay = link.map_or(0, |link| link.transmit(self.now, &message))
-                + self.delay().max(self.faults.delay_us_min(to))
+                + self.draw_latency_us().max(self.faults.delay_us_min(to))
                 + merge_delay
                 + self.region_latency_us(from, to)
-                + self.queueing_us(from, to, &message)
+                + self.draw_queueing_delay_us(from, to, &message)
                 + self.record_transfer_delay_us(from, to, &message);
             let message = message.clone();
             self.schedule(
@@ -187,7 +187,7 @@ impl World {
         if let Some(reply) = self.mutator.mutate_message(self, from, to, &mut message) {
             return self.send(to, from, reply);
         }
-        self.input(to, Input::Message(NodeId(from as u64), message));
+        self.handle_input(to, Input::Message(NodeId(from as u64), message));
         self.publish(Observation::AfterDelivery(to));
     }
 
@@ -215,8 +215,8 @@ impl World {
             let peer = NodeId(b as u64);
             self.record_trace_event(b"look", a, b as u64);
             match change {
-                ConnectionChange::Up => self.input(a, Input::Up(peer)),
-                ConnectionChange::Down => self.input(a, Input::Down(peer)),
+                ConnectionChange::Up => self.handle_input(a, Input::Up(peer)),
+                ConnectionChange::Down => self.handle_input(a, Input::Down(peer)),
             }
         }
     }

@@ -361,7 +361,7 @@ fn seeds_with_idle_peers_hold() {
 #[test]
 #[ignore = "slow"]
 fn the_costs_of_a_node_grow_at_most_with_the_logarithm_of_the_cluster() {
-    let [small, large] = [10, 100].map(quorate_sim::steady_costs);
+    let [small, large] = [10, 100].map(quorate_sim::measure_steady_load);
     println!("{small:.2?}\n{large:.2?}");
     let [idle, with_two_puts] = large;
     assert!(idle.messages <= 2.0 * small[0].messages);

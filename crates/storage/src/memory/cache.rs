@@ -44,7 +44,7 @@ fn suffices(image: &Image, PrefetchSkipRule { row, suffices }: &PrefetchSkipRule
     matches!(image.family(row.0).get(&row.1[..]), Some(Cell::Valid(value)) if suffices(value))
 }
 
-fn snapshot_of(image: &Image, row: &Row) -> Option<Row> {
+fn find_snapshot_row(image: &Image, row: &Row) -> Option<Row> {
     match image.family(row.0).get(&row.1[..])? {
         Cell::Valid(value) => snapshot_row(row.0, &row.1, value),
         Cell::Corrupt(_) => None,
@@ -52,7 +52,7 @@ fn snapshot_of(image: &Image, row: &Row) -> Option<Row> {
 }
 
 impl Cache {
-    /// Marks a row as cached. Returns whether this access was warm.
+    /// Marks a row as cached. Returns whether it could be read without a disk access.
     pub(super) fn touch(&mut self, family: Family, key: &[u8]) -> bool {
         let row = (family, key.to_vec());
         let is_recent = self.allows_rereads && self.evicted.iter().any(|rows| rows.contains(&row));
@@ -91,7 +91,7 @@ impl Cache {
     ) -> Option<PrefetchTicket> {
         let is_cached = |row: &Row| self.cached.contains(row) || self.announced.contains(row);
         let is_complete =
-            |row: &Row| is_cached(row) && snapshot_of(image, row).iter().all(is_cached);
+            |row: &Row| is_cached(row) && find_snapshot_row(image, row).iter().all(is_cached);
         let is_in_memory = wanted.iter().all(|target| match target {
             PrefetchTarget::Row(row) => is_complete(row),
             PrefetchTarget::Range(_) => false,
@@ -119,7 +119,7 @@ impl Cache {
 
     fn load_rows(&mut self, image: &Image, rows: Vec<Row>) {
         for row in rows {
-            self.announced.extend(snapshot_of(image, &row));
+            self.announced.extend(find_snapshot_row(image, &row));
             self.announced.insert(row);
         }
     }

@@ -75,9 +75,9 @@ impl Image {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Every synced batch. A power loss does not affect it.
+    /// The entries as of the last synced batch. A power loss does not affect them.
     synced: Image,
-    /// `synced` with the whole tail applied: the state that reads see.
+    /// `synced` with all unsynced batches applied: the state that reads see.
     visible: Image,
     /// The batches that are not synced, from `durable_up_to.synced.next()` to `last` without a gap.
     tail: VecDeque<Batch>,
@@ -96,20 +96,20 @@ struct State {
     level: u32,
     full: bool,
     fail_next_sync: bool,
-    /// See [`MemoryDisk::hide_corrupt_keys`].
+    /// Whether scans omit the key of a corrupt entry. See [`MemoryDisk::hide_corrupt_keys`].
     hides_corrupt_keys: bool,
-    /// See [`MemoryDisk::read_bytes`].
+    /// The number of value bytes read so far. See [`MemoryDisk::read_bytes`].
     read_bytes: std::cell::Cell<u64>,
     /// The size of all batches that were committed.
     committed_bytes: u64,
     /// The keys of the deleted entries of each family. See [`MemoryDisk::keep_delete_markers`].
     markers: Option<[BTreeSet<Bytes>; Family::ALL.len()]>,
     failing: std::cell::Cell<ReadFaults>,
-    /// See [`MemoryDisk::make_slow`].
+    /// The cache model, if the disk is slow. See [`MemoryDisk::make_slow`].
     cache: Option<RefCell<Cache>>,
-    /// See [`MemoryDisk::mutate_commits`].
+    /// A function that changes each batch before its commit. See [`MemoryDisk::mutate_commits`].
     mutation: Option<fn(&mut Batch)>,
-    /// See [`MemoryDisk::take_accesses`].
+    /// The log of row accesses, once enabled. See [`MemoryDisk::take_accesses`].
     accesses: RefCell<Option<Vec<(Access, Row)>>>,
 }
 
@@ -127,7 +127,7 @@ pub enum Access {
 struct ReadFaults {
     /// How many reads succeed before the first failure.
     after: u32,
-    /// How many reads fail after that.
+    /// How many consecutive reads fail once the failures begin.
     count: u32,
 }
 
@@ -194,7 +194,7 @@ impl State {
             .any(|batch| batch.ops().any(|op| op.covers(family, key)))
     }
 
-    /// Syncs the first `count` batches of the tail.
+    /// Syncs the oldest `count` unsynced batches.
     fn sync_first(&mut self, count: usize) {
         for batch in self.tail.drain(..count) {
             self.synced.apply(&batch);
@@ -203,7 +203,7 @@ impl State {
         self.durable_up_to.written = self.durable_up_to.written.max(self.durable_up_to.synced);
     }
 
-    /// Ends the process. Only the first `keep` batches of the tail survive.
+    /// Simulates the end of the process. Only the oldest `keep` unsynced batches survive.
     fn end_process(&mut self, keep: usize) {
         self.tail.truncate(keep);
         self.visible = self.synced.clone();
@@ -285,9 +285,9 @@ impl MemoryDisk {
     pub fn open(&self) -> MemoryStorage {
         let mut state = self.state.borrow_mut();
         assert!(!state.open, "the disk is open: close, kill or crash first");
-        // RocksDB does the same: before the open returns, recovery writes everything from the log
-        // to synced files. Without this, a replica could respond from data that a power loss still
-        // destroys.
+        // Sync everything, as RocksDB does: before its open returns, recovery writes the whole log
+        // to synced files. Otherwise a replica could respond from data that a power loss can still
+        // destroy.
         let found = state.tail.len();
         state.sync_first(found);
         state.durable_up_to = DurableWatermark::default();

@@ -116,7 +116,7 @@ impl Validity {
     /// When the certificate is due for renewal: once a third of its lifetime is left, or 30 days if
     /// that is less.
     #[must_use]
-    pub fn renew_from(&self) -> SystemTime {
+    pub fn renewal_due_time(&self) -> SystemTime {
         let whole = self.until.duration_since(self.since).unwrap_or_default();
         self.until - (whole / 3).min(RENEW_BEFORE_MAX)
     }
@@ -124,7 +124,7 @@ impl Validity {
     /// Whether the certificate is due for renewal now, or has expired.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        self.renew_from() <= SystemTime::now()
+        self.renewal_due_time() <= SystemTime::now()
     }
 
     fn from_dates(from: SystemTime, until: SystemTime) -> Self {
@@ -143,7 +143,7 @@ impl Validity {
 pub struct Certificate {
     /// The identity in the certificate.
     pub name: PeerName,
-    /// Its validity period.
+    /// The certificate's validity period.
     pub validity: Validity,
     chain: Vec<CertificateDer<'static>>,
 }
@@ -167,7 +167,8 @@ impl Certificate {
         })
     }
 
-    /// Whether one of these CAs (PEM) has issued it, even if it has expired since.
+    /// Returns whether one of the CAs in `ca` (PEM) issued this certificate, even if it has
+    /// expired.
     #[must_use]
     pub fn is_issued_by(&self, ca: &str) -> bool {
         let mut roots = RootCertStore::empty();
@@ -309,7 +310,7 @@ impl Credentials {
         let validity = check_dates(&leaf, &certificate.name)?;
         let pair = Arc::new(find_matching_key(&chain, certificate, key)?);
 
-        // This is the same check that every acceptor makes.
+        // Verify the certificate chain in the same way as every accepting peer will.
         verify::client_chain_verifier(roots.clone())
             .verify_client_cert(&leaf, &chain[1..], UnixTime::now())
             .map_err(|error| CredentialsError::NotIssued {
@@ -319,8 +320,8 @@ impl Credentials {
                     rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
                         "unknown issuer".into()
                     }
-                    // Another CA with the same subject but another key: the chain is found, and the
-                    // signature is wrong.
+                    // A bad signature means that the issuer is a different CA with the same subject
+                    // name.
                     rustls::Error::InvalidCertificate(CertificateError::BadSignature) => {
                         "bad signature".into()
                     }
@@ -368,9 +369,10 @@ impl Credentials {
         self.ca_expiry
     }
 
-    /// Whether both have the same CAs and the same certificate.
-    pub(crate) fn is_same(&self, other: &Credentials) -> bool {
-        // The roots have no dates, so only the expiry shows that a CA certificate was extended.
+    /// Returns whether both credentials have the same CAs and the same certificate.
+    pub(crate) fn has_same_certificates(&self, other: &Credentials) -> bool {
+        // Trust anchors store no dates, so only `ca_expiry` shows that a CA certificate was
+        // extended.
         self.roots.roots == other.roots.roots
             && self.ca_expiry == other.ca_expiry
             && self.pair.cert == other.pair.cert

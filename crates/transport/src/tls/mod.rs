@@ -74,7 +74,7 @@ impl ExpectedPeer {
     }
 
     /// Whether the peer's identity matches this expectation.
-    pub(crate) fn admits(self, identity: &Identity) -> bool {
+    pub(crate) fn matches_identity(self, identity: &Identity) -> bool {
         match (self, identity) {
             (ExpectedPeer::Node(id), Identity::Node(found)) => id == *found,
             (ExpectedPeer::AnyNode, Identity::Node(_)) => true,
@@ -93,8 +93,9 @@ pub(crate) struct ClientTlsState {
     pub(crate) presented: Arc<OnceLock<PeerName>>,
 }
 
-/// The *ring* provider, named explicitly so that no process-wide default matters. Both lists are in
-/// order of preference. They are written out because rustls changes its own order between releases.
+/// Returns the *ring* crypto provider, chosen explicitly so that no process-wide default matters.
+/// Cipher suites and key exchange groups are listed in order of preference, because rustls changes
+/// its default order between releases.
 #[allow(
     deprecated,
     reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum key exchange, and \

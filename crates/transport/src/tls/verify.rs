@@ -32,14 +32,14 @@ impl fmt::Display for VerificationError {
 
 impl std::error::Error for VerificationError {}
 
-fn reject(reason: String) -> Error {
+fn certificate_error(reason: String) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(
         VerificationError(reason),
     ))))
 }
 
 fn parse_peer_name(certificate: &CertificateDer<'_>) -> Result<PeerName, Error> {
-    PeerName::from_certificate(certificate).map_err(|error| reject(error.to_string()))
+    PeerName::from_certificate(certificate).map_err(|error| certificate_error(error.to_string()))
 }
 
 /// Whether a certificate chain leads to one of these CAs, and was valid for `usage` at that time.
@@ -97,8 +97,11 @@ impl ServerCertVerifier for DialVerifier {
         // webpki checks the certificate against the name that the certificate itself contains. The
         // comparison with the expected node follows below, because "any node" is not a name.
         let name = parse_peer_name(end_entity)?;
-        let dns = name.to_dns().map_err(|error| reject(error.to_string()))?;
-        let own_name = ServerName::try_from(dns).map_err(|error| reject(error.to_string()))?;
+        let dns = name
+            .to_dns()
+            .map_err(|error| certificate_error(error.to_string()))?;
+        let own_name =
+            ServerName::try_from(dns).map_err(|error| certificate_error(error.to_string()))?;
         let verified = self.chain.verify_server_cert(
             end_entity,
             intermediates,
@@ -107,7 +110,8 @@ impl ServerCertVerifier for DialVerifier {
             now,
         )?;
 
-        let admitted = name.cluster == self.cluster && self.expected.admits(&name.identity);
+        let admitted =
+            name.cluster == self.cluster && self.expected.matches_identity(&name.identity);
         let found = self.presented.get_or_init(|| name);
         if admitted {
             return Ok(verified);
@@ -116,7 +120,7 @@ impl ServerCertVerifier for DialVerifier {
             ExpectedPeer::Node(id) => format!("node {id}"),
             ExpectedPeer::AnyNode => "any node".into(),
         };
-        Err(reject(format!(
+        Err(certificate_error(format!(
             "identity mismatch: certificate belongs to {found}, expected {wanted} of cluster \
              {:032x}",
             self.cluster
@@ -188,7 +192,7 @@ impl ClientCertVerifier for AcceptVerifier {
         let name = parse_peer_name(end_entity)?;
         if name.cluster != self.cluster {
             let ours = self.cluster;
-            return Err(reject(format!(
+            return Err(certificate_error(format!(
                 "cluster id mismatch: certificate belongs to {name}, expected cluster {ours:032x}"
             )));
         }

@@ -352,7 +352,7 @@ fn a_certificate_is_renewed_in_its_last_third_and_at_most_a_month_before_its_end
         assert_eq!(
             validity
                 .until
-                .duration_since(validity.renew_from())
+                .duration_since(validity.renewal_due_time())
                 .unwrap(),
             before
         );

@@ -2,7 +2,7 @@
 //!
 //! - `acceptor`: what a replica stores, and how it votes.
 //! - `proposer`: the terms and rounds of an owner.
-//! - `hiscenario`: the deltas and responses, and the properties that they must have.
+//! - `history`: the deltas and responses, and the properties that they must have.
 //! - `joiner`: when a node that starts empty may vote.
 //! - `world`: the replicas, the faults and the layout change.
 //!

@@ -1,7 +1,7 @@
 //! Checks with `stateright` that locks, numbers, pops and transfers are linearizable.
 //!
 //! This is promised only for a healthy cluster, and a busy machine can stall a node at any time. So
-//! a hiscenario counts only if all its operations completed quickly, and no fallback took part.
+//! a history counts only if all its operations completed quickly, and no fallback took part.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Uid, geteuid};
 use quorate_backup::{
     BackupCatalog, CorruptFile, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
-    PruneOptions, Repository, RetentionPolicy, directory_of,
+    PruneOptions, Repository, RetentionPolicy, local_directory,
 };
 use quorate_protocol::{format_seconds, format_timestamp};
 use serde_json::json;
@@ -164,7 +164,11 @@ impl KeyArgs {
         }
         let key = Key::generate();
         let repository = Repository::open(location, key.clone()).map_err(backup_failure)?;
-        if let Some(others) = repository.others().await.map_err(backup_failure)? {
+        if let Some(others) = repository
+            .other_keys_warning()
+            .await
+            .map_err(backup_failure)?
+        {
             return Err(Failure::new(format!(
                 "backup key {} not found, but {location} is not empty: {others}; pass the existing \
                  key with --key, or use another location",
@@ -187,7 +191,7 @@ impl KeyArgs {
 /// The owner could plant symbolic links that make root delete files elsewhere. In addition, the
 /// nodes often run as this user and need access to the new files.
 fn drop_privileges_to_owner(location: &str) -> Result<(), Failure> {
-    let Some(directory) = directory_of(location) else {
+    let Some(directory) = local_directory(location) else {
         return Ok(());
     };
     if !geteuid().is_root() {
@@ -338,7 +342,7 @@ impl CreateArgs {
                 "{partial}backup of {}: {} in {}, {} uploaded in {seconds:.1} s",
                 format_timestamp(manifest.started_ms),
                 pluralize(manifest.keys(), "key"),
-                pluralize(manifest.clients_buckets().count() as u64, "bucket"),
+                pluralize(manifest.user_buckets().count() as u64, "bucket"),
                 human_bytes(manifest.uploaded),
             ))?,
         }
@@ -358,7 +362,7 @@ fn completeness_text(backup: &Manifest) -> String {
 
 fn manifest_to_json(manifest: &Manifest) -> serde_json::Value {
     let buckets = manifest
-        .clients_buckets()
+        .user_buckets()
         .map(|bucket| json!({ "name": bucket.name, "keys": bucket.keys }));
     json!({
         "time": format_timestamp(manifest.started_ms),
@@ -376,7 +380,7 @@ fn manifest_to_json(manifest: &Manifest) -> serde_json::Value {
 
 /// Reads all manifests and reports the damaged ones. Fails if there are no backups for this key but
 /// the location holds other data.
-async fn load(repository: &Repository, location: &str) -> Result<BackupCatalog, Failure> {
+async fn load_catalog(repository: &Repository, location: &str) -> Result<BackupCatalog, Failure> {
     let backups = BackupCatalog::load(repository)
         .await
         .map_err(backup_failure)?;
@@ -386,7 +390,10 @@ async fn load(repository: &Repository, location: &str) -> Result<BackupCatalog, 
         ));
     }
     if backups.all.is_empty()
-        && let Some(others) = repository.others().await.map_err(backup_failure)?
+        && let Some(others) = repository
+            .other_keys_warning()
+            .await
+            .map_err(backup_failure)?
     {
         return Err(Failure::NotFound(format!(
             "no backup found at {location} for this key: {others}"
@@ -458,7 +465,7 @@ impl ListArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let backups = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
-            Ok(load(&repository, &self.from).await?.all)
+            Ok(load_catalog(&repository, &self.from).await?.all)
         })?;
         if format == Format::Json {
             let backups: Vec<_> = backups.iter().map(manifest_to_json).collect();
@@ -477,7 +484,7 @@ impl ListArgs {
                 short_cluster_id(backup).to_owned(),
                 format_timestamp(backup.started_ms),
                 format_seconds((backup.finished_ms - backup.started_ms) / 1_000),
-                backup.clients_buckets().count().to_string(),
+                backup.user_buckets().count().to_string(),
                 backup.keys().to_string(),
                 human_bytes(backup.uploaded),
                 human_bytes(backup.bytes()),

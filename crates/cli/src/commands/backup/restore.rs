@@ -9,7 +9,7 @@ use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
 use super::{
-    KeyArgs, damage_as_json, load, pluralize, print_damage, rate_limit, run_with_progress,
+    KeyArgs, damage_as_json, load_catalog, pluralize, print_damage, rate_limit, run_with_progress,
     select_backup, short_cluster_id,
 };
 use crate::failure::Failure;
@@ -73,7 +73,7 @@ impl RestoreArgs {
     fn resume_flags(&self) -> String {
         let mut flags = Vec::new();
         for bucket in &self.buckets {
-            flags.push(self.flags_for(bucket));
+            flags.push(self.flags_for_bucket(bucket));
         }
         if self.credentials {
             flags.push("--credentials".to_owned());
@@ -82,7 +82,7 @@ impl RestoreArgs {
         flags.join(" ")
     }
 
-    fn flags_for(&self, bucket: &str) -> String {
+    fn flags_for_bucket(&self, bucket: &str) -> String {
         bucket_flags(bucket, self.new_name.as_deref().unwrap_or(bucket))
     }
 
@@ -110,7 +110,7 @@ impl RestoreArgs {
         let (backups, manifest, restored) = runtime::block_on(async {
             let client = self.key.cluster.connect().await?;
             let repository = self.key.open(&self.from)?;
-            let backups = load(&repository, &self.from).await?;
+            let backups = load_catalog(&repository, &self.from).await?;
             let manifest =
                 select_backup(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
             let time = format_timestamp(manifest.started_ms);
@@ -148,14 +148,14 @@ impl RestoreArgs {
         }
         let mut missing = Vec::new();
         for bucket in &restored.missing {
-            let latest = backups.latest_with(&manifest.cluster, bucket);
+            let latest = backups.latest_with_bucket(&manifest.cluster, bucket);
             let time = latest.map(|latest| format_timestamp(latest.started_ms));
             let hint = match &time {
                 Some(time) if bucket == quorate_protocol::CLUSTER_BUCKET => {
                     format!("credentials were last backed up at {time}")
                 }
                 Some(time) => {
-                    let flags = self.flags_for(bucket);
+                    let flags = self.flags_for_bucket(bucket);
                     format!("restore the bucket's latest backup with --at {time} {flags}")
                 }
                 None => "bucket not found in any backup".to_owned(),

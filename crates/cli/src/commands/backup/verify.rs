@@ -8,7 +8,7 @@ use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
 use super::{
-    KeyArgs, completeness_text, damage_as_json, load, print_damage, run_with_progress,
+    KeyArgs, completeness_text, damage_as_json, load_catalog, print_damage, run_with_progress,
     select_backup, short_cluster_id,
 };
 use crate::failure::Failure;
@@ -41,7 +41,7 @@ impl VerifyArgs {
     pub(super) fn run(self, format: Format) -> Result<(), Failure> {
         let (backups, unreadable, verified) = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
-            let found = load(&repository, &self.from).await?;
+            let found = load_catalog(&repository, &self.from).await?;
             let cluster = self.of_cluster.as_deref();
             let backups = match self.at {
                 None => found
@@ -63,7 +63,7 @@ impl VerifyArgs {
             Ok((backups, damaged, verified))
         })?;
         print_damage(&verified.damage);
-        let is_intact = |backup: &Manifest| verified.damage_of(backup).next().is_none();
+        let is_intact = |backup: &Manifest| verified.damaged_files(backup).next().is_none();
         let is_complete = |backup: &Manifest| is_intact(backup) && !backup.is_partial();
         match format {
             Format::Json => {

@@ -16,7 +16,7 @@ use tokio::task::unconstrained;
 /// is reached only if the cluster cannot keep up.
 const IN_FLIGHT_OPEN: usize = 1024;
 
-/// The load of one run.
+/// How a benchmark run generates load: in a closed or an open loop.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) enum LoadMode {
     /// A closed loop with this number of requests in flight.
@@ -41,7 +41,10 @@ impl fmt::Display for LoadMode {
 pub(super) async fn run(load: LoadMode, end: Instant, request: impl AsyncFn(Instant)) {
     let (in_flight, schedule) = match load {
         LoadMode::Closed(in_flight) => (in_flight, None),
-        LoadMode::Open(rate) => (IN_FLIGHT_OPEN, Some(Mutex::new(schedule(rate, end)))),
+        LoadMode::Open(rate) => (
+            IN_FLIGHT_OPEN,
+            Some(Mutex::new(spawn_request_scheduler(rate, end))),
+        ),
     };
     let next = async || match &schedule {
         Some(schedule) => schedule.lock().await.recv().await,
@@ -59,7 +62,7 @@ pub(super) async fn run(load: LoadMode, end: Instant, request: impl AsyncFn(Inst
 
 /// Emits each request's scheduled time when it is due. The times are random, to model independent
 /// clients. Uses a thread, because tokio's timers round up to the next millisecond.
-fn schedule(rate: f64, end: Instant) -> UnboundedReceiver<Instant> {
+fn spawn_request_scheduler(rate: f64, end: Instant) -> UnboundedReceiver<Instant> {
     let (sender, receiver) = unbounded_channel();
     thread::spawn(move || {
         let mut due = Instant::now();

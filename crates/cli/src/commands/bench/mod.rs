@@ -39,10 +39,10 @@ impl BenchArgs {
             Format::Json => output::json(&report)?,
             Format::Table => output::lines(&report.table())?,
         }
-        for failure in report.failures() {
+        for failure in report.failure_lines() {
             output::remark(&failure);
         }
-        let (succeeded, failed) = report.counts();
+        let (succeeded, failed) = report.success_and_failure_counts();
         if succeeded == 0 {
             return Err(Failure::new("no request succeeded"));
         }
@@ -94,7 +94,7 @@ impl BenchArgs {
         let recorder = RefCell::new(Recorder::new(begin..end));
         let timeout = self.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let requests = load::run(load, end, async |due| {
-            let kind = workload.choose();
+            let kind = workload.choose_request_kind();
             // In an open loop, a request may wait for earlier ones to complete.
             if due.elapsed() >= timeout {
                 let reason = "request timed out in the client queue and was not sent";

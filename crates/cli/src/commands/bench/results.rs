@@ -26,7 +26,7 @@ const MESSAGES_MAX: usize = 20;
 pub(super) struct Recorder {
     measured: Range<Instant>,
     total: Stats,
-    /// The requests that have completed since `interval_start`.
+    /// The statistics of the requests that have completed since `interval_start`.
     interval: Stats,
     interval_start: Instant,
     kinds: BTreeMap<&'static str, Stats>,
@@ -83,7 +83,8 @@ struct Latency {
 #[derive(Serialize)]
 struct CpuPerRequest {
     client_us_per_request: f64,
-    /// `None` without `--pids`, or if one of the processes has exited.
+    /// Server CPU time per request, in microseconds. `None` without `--pids`, or if one of the
+    /// processes has exited.
     servers_us_per_request: Option<f64>,
 }
 
@@ -191,14 +192,14 @@ impl Recorder {
 
 impl Report {
     /// Returns the numbers of successful and failed requests.
-    pub(super) fn counts(&self) -> (u64, u64) {
+    pub(super) fn success_and_failure_counts(&self) -> (u64, u64) {
         let succeeded = self.runs.iter().map(|run| run.total.count).sum();
         let failed = self.runs.iter().map(|run| run.total.failed).sum();
         (succeeded, failed)
     }
 
     /// Returns one line per run and distinct error message.
-    pub(super) fn failures(&self) -> Vec<String> {
+    pub(super) fn failure_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for run in &self.runs {
             for (reason, count) in &run.total.failures {
@@ -322,10 +323,10 @@ mod tests {
         assert_eq!(json["operations"]["put"]["failed"], 30);
 
         let report = Report { runs: vec![run] };
-        assert_eq!(report.counts(), (1, 30));
+        assert_eq!(report.success_and_failure_counts(), (1, 30));
         let table = report.table();
         assert_eq!(table.lines().count(), 1 + 3, "{table}");
-        let failures = report.failures();
+        let failures = report.failure_lines();
         assert_eq!(failures.len(), MESSAGES_MAX + 1);
         assert!(failures.contains(&"64 in flight: 10 failed: other failures".to_owned()));
     }

@@ -51,7 +51,7 @@ pub(super) struct Workload<'a> {
 impl<'a> Workload<'a> {
     pub(super) fn new(args: &'a BenchArgs, bucket: Bucket) -> Workload<'a> {
         let idle = RefCell::default();
-        let zipfian = args.workload.map(|_| zipfian(args.keys));
+        let zipfian = args.workload.map(|_| zipfian_distribution(args.keys));
         Workload {
             args,
             bucket,
@@ -94,8 +94,8 @@ impl<'a> Workload<'a> {
     }
 
     /// Chooses the kind of the next request.
-    pub(super) fn choose(&self) -> RequestKind {
-        choose(self.args.workload, self.args.mix, &mut rand::rng())
+    pub(super) fn choose_request_kind(&self) -> RequestKind {
+        random_request_kind(self.args.workload, self.args.mix, &mut rand::rng())
     }
 
     /// Picks a random key from the working set.
@@ -150,7 +150,7 @@ impl<'a> Workload<'a> {
         let put = self.put(key_name(number), Some(context.clone())).await;
         let (context, result) = match put {
             Ok(context) => (context, Ok(())),
-            // The write may still arrive, so the key is not used again.
+            // The write may still take effect, so do not return the key to the idle pool.
             Err(error) if error.is_outcome_unknown() => return Err(error.message(None)),
             Err(error) => (context, Err(error.message(None))),
         };
@@ -177,7 +177,11 @@ fn key_name(number: u64) -> String {
     format!("key-{:016x}", number.wrapping_mul(SCATTER))
 }
 
-fn choose(workload: Option<YcsbWorkload>, mix: OperationMix, rng: &mut impl Rng) -> RequestKind {
+fn random_request_kind(
+    workload: Option<YcsbWorkload>,
+    mix: OperationMix,
+    rng: &mut impl Rng,
+) -> RequestKind {
     let (write, writes, gets) = match workload {
         None => (RequestKind::Put, mix.put, mix.get),
         Some(YcsbWorkload::A) => (RequestKind::Put, 50, 50),
@@ -193,7 +197,7 @@ fn choose(workload: Option<YcsbWorkload>, mix: OperationMix, rng: &mut impl Rng)
 }
 
 /// Returns a Zipfian distribution over key numbers. [`key_name`] scatters the popular keys.
-fn zipfian(keys: u64) -> WeightedIndex<f64> {
+fn zipfian_distribution(keys: u64) -> WeightedIndex<f64> {
     let weights = (1..=keys).map(|rank| (rank as f64).powf(-ZIPFIAN_EXPONENT));
     WeightedIndex::new(weights).expect("key count must be nonzero")
 }
@@ -206,7 +210,7 @@ mod tests {
     use super::*;
 
     /// Returns the percentage of random draws for which `draw` is true.
-    fn percent(draw: impl Fn(&mut StdRng) -> bool) -> usize {
+    fn percent_of_draws(draw: impl Fn(&mut StdRng) -> bool) -> usize {
         let mut rng = StdRng::seed_from_u64(1);
         let hits = (0..100_000)
             .map(|_| draw(&mut rng))
@@ -225,17 +229,19 @@ mod tests {
             (Some(YcsbWorkload::C), "get", 100),
             (Some(YcsbWorkload::F), "read-modify-write", 50),
         ] {
-            let share = percent(|rng| choose(workload, mix, rng).name() == kind);
+            let share =
+                percent_of_draws(|rng| random_request_kind(workload, mix, rng).name() == kind);
             assert_eq!(share, expected, "{workload:?}");
         }
     }
 
-    /// The weights of the first 1, 100 and 10,000 ranks add up to 1, 5.29 and 10.22.
+    /// The Zipfian weights of the top 1, 100 and 10,000 keys add up to 1, 5.29 and 10.22, so the
+    /// top key gets 10% of the requests and the top 100 get 52%.
     #[test]
     fn a_hundredth_of_the_keys_gets_half_of_the_requests() {
-        let keys = zipfian(10_000);
-        assert_eq!(percent(|rng| rng.sample(&keys) == 0), 10);
-        let share = percent(|rng| rng.sample(&keys) < 100);
+        let keys = zipfian_distribution(10_000);
+        assert_eq!(percent_of_draws(|rng| rng.sample(&keys) == 0), 10);
+        let share = percent_of_draws(|rng| rng.sample(&keys) < 100);
         assert!(share.abs_diff(52) <= 1, "{share}");
     }
 }

@@ -8,12 +8,12 @@ use quorate_ring::NodeId;
 use serde_json::json;
 
 use super::apply::AcceptedRisks;
-use super::losses::{forced_change_warnings, last_region_losses, losses};
+use super::losses::{count_partition_losses, forced_change_warnings, last_region_losses};
 use super::machines::{current_nodes_named, live_nodes};
 use super::outage::apply_layout;
 use super::plan::next_layout;
 use super::refresh::update_cluster_dir;
-use super::replica_counts::fewer_replicas;
+use super::replica_counts::fewer_replicas_warnings;
 use super::stranded::revert_stranded_keyspaces;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -95,12 +95,21 @@ impl DeclareDeadArgs {
             };
             let reverted = revert_stranded_keyspaces(&known, &mut apply);
             let next = next_layout(newest, &apply).await.map_err(Failure::new)?;
-            // `--accept-loss` implies accepting fewer replicas.
-            if forced_change_warnings(newest, &apply, &status, losses(&known, &apply)).is_empty() {
+            // Check for fewer replicas only if the change does not require `--accept-loss`, which
+            // already covers that risk.
+            if forced_change_warnings(
+                newest,
+                &apply,
+                &status,
+                count_partition_losses(&known, &apply),
+            )
+            .is_empty()
+            {
                 AcceptedRisks::fewer_replicas(self.accept_fewer_replicas)
-                    .check(&fewer_replicas(&known, &next))?;
+                    .check(&fewer_replicas_warnings(&known, &next))?;
             }
-            // With both flags, the node skips this check and expects the buckets to be dropped.
+            // With both flags, the node does not reject buckets that lose their last region, and
+            // expects them to be dropped. Reject such buckets here instead.
             if self.override_buckets && self.accept_loss {
                 let leaving = last_region_losses(&client, &known, &next, &apply)
                     .await?

@@ -116,7 +116,7 @@ fn describe_changes<'a>(
     let Some(before) = before else {
         return Vec::new();
     };
-    let machines = MachineMap::of(before.nodes.iter().chain(&after.nodes));
+    let machines = MachineMap::from_specs(before.nodes.iter().chain(&after.nodes));
     let describe_nodes = |nodes: Vec<&str>, event: &'static str| {
         machines
             .names(&nodes)

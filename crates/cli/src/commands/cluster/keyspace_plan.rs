@@ -16,7 +16,7 @@ pub(super) struct LayoutTransition<'a> {
     pub(super) status: &'a ClusterStatus,
 }
 
-/// The effect on one keyspace.
+/// The effect of a layout change on one keyspace.
 #[derive(Debug, Serialize)]
 pub(super) struct KeyspacePlan {
     before: KeyspaceDescription,
@@ -427,7 +427,7 @@ pub(super) mod tests {
 
     /// Plans adding region `us` to a cluster in `eu`. The keyspace holds 1 MiB, in a bucket with
     /// `r=2` and `w=2`.
-    fn plan_of(named: NamedKeyspace, to: Option<Replication>) -> KeyspacePlan {
+    fn plan_added_region(named: NamedKeyspace, to: Option<Replication>) -> KeyspacePlan {
         let current = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
         let keyspace = named.keyspace.clone();
         let report = NodeStatus {
@@ -470,7 +470,7 @@ pub(super) mod tests {
     }
 
     fn plan_text(named: NamedKeyspace, to: Option<Replication>) -> String {
-        let plan = plan_of(named, to);
+        let plan = plan_added_region(named, to);
         let lines = plan.lines().join("\n");
         let warnings: Vec<_> = keyspace_warnings(&[plan])
             .iter()
@@ -506,7 +506,7 @@ pub(super) mod tests {
     #[test]
     fn only_added_replicas_need_an_override() {
         let disks = [Warning::new(WarningCode::InsufficientDiskSpace, "Full.")];
-        let risks = |to| replication_risks(&[plan_of(shop(3), to)], &disks);
+        let risks = |to| replication_risks(&[plan_added_region(shop(3), to)], &disks);
         let codes: Vec<_> = risks(None).iter().map(|risk| risk.code).collect();
         assert_eq!(codes, [WarningCode::QuorumOverlapLost, disks[0].code]);
         for n in [2, 3] {

@@ -15,7 +15,10 @@ use crate::failure::Failure;
 
 /// Counts the partitions affected by all dead nodes, taking the worst case over all keyspaces and
 /// live layouts. The two counts may come from different keyspaces.
-pub(super) fn losses(known: &NodeLayoutStatus, apply: &ApplyLayoutRequest) -> PartitionLossCounts {
+pub(super) fn count_partition_losses(
+    known: &NodeLayoutStatus,
+    apply: &ApplyLayoutRequest,
+) -> PartitionLossCounts {
     let live = &known.live;
     let mut worst = PartitionLossCounts::default();
     if apply.dead.is_empty() {
@@ -39,7 +42,8 @@ pub(super) fn losses(known: &NodeLayoutStatus, apply: &ApplyLayoutRequest) -> Pa
 #[derive(Default)]
 pub(super) struct DataLossReport {
     pub(super) warnings: Vec<Warning>,
-    /// The buckets that block the change, because their nodes are not dead.
+    /// The buckets that block the change, because their last region is leaving while its nodes are
+    /// not declared dead.
     pub(super) leaving: Vec<String>,
 }
 
@@ -108,14 +112,14 @@ pub(super) fn forced_change_warnings(
     if !losses.is_none() || remaining.count() <= members.len() / 2 {
         return describe_losses(current, apply, losses);
     }
-    unrecovered_voters(current, apply, status)
+    unrecovered_voters_warning(current, apply, status)
         .into_iter()
         .collect()
 }
 
 /// Warns if removing the dead nodes reaches a majority only with the votes of unrecovered nodes,
 /// which count only in a forced change.
-fn unrecovered_voters(
+fn unrecovered_voters_warning(
     current: &Layout,
     apply: &ApplyLayoutRequest,
     status: &ClusterStatus,
@@ -141,7 +145,7 @@ fn unrecovered_voters(
                 "Layout quorum unavailable: {} may have lost state. The change requires \
                  --accept-loss, which may discard an earlier layout change. Never restart the \
                  dead nodes.",
-                MachineMap::of(members).names(&names).join(", ")
+                MachineMap::from_specs(members).names(&names).join(", ")
             ),
         )
         .with_nodes(&names),
@@ -160,7 +164,9 @@ fn describe_losses(
         .filter_map(|id| current.node(*id))
         .map(|spec| spec.name.as_str())
         .collect();
-    let names = MachineMap::of(current.nodes()).names(&dead).join(", ");
+    let names = MachineMap::from_specs(current.nodes())
+        .names(&dead)
+        .join(", ");
     let partitions = current.partitions();
     let mut warnings = Vec::new();
     if losses.gone > 0 {

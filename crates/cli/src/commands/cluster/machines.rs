@@ -64,7 +64,7 @@ pub(super) async fn probe_joining<'a>(
 }
 
 /// Returns one line per change. A change that applies to all nodes on a machine gets a single line.
-pub(super) fn describe<'a>(
+pub(super) fn describe_changes<'a>(
     members: &'a [NodeSpec],
     changes: impl Iterator<Item = (&'a String, &'a StagedChange)> + Clone,
 ) -> Vec<String> {
@@ -72,7 +72,7 @@ pub(super) fn describe<'a>(
         StagedChange::Join { node } => Some(node),
         _ => None,
     });
-    let machines = MachineMap::of(members.iter().chain(joining));
+    let machines = MachineMap::from_specs(members.iter().chain(joining));
     let machine_summary = |change: &StagedChange| match change {
         StagedChange::Join { node } => format!(
             "joins in region {}, zone {}, weight {} per node",

@@ -26,7 +26,7 @@ pub(crate) use add::add;
 use clap::Subcommand;
 use quorate_client::Client;
 use quorate_ring::NodeSpec;
-pub(crate) use stage::stage_with;
+pub(crate) use stage::stage_with_override;
 
 use crate::failure::Failure;
 use crate::output::Format;

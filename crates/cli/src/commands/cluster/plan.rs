@@ -18,10 +18,10 @@ use super::disk_space::disk_space_warning;
 use super::keyspace_plan::{
     KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
 };
-use super::losses::{forced_change_warnings, last_region_losses, losses};
-use super::machines::{describe, probe_joining};
+use super::losses::{count_partition_losses, forced_change_warnings, last_region_losses};
+use super::machines::{describe_changes, probe_joining};
 use super::recovery::is_recovery;
-use super::replica_counts::{ACCEPT_FEWER_REPLICAS, fewer_replicas};
+use super::replica_counts::{ACCEPT_FEWER_REPLICAS, fewer_replicas_warnings};
 use super::staged::{DirectChangeArgs, StagedChanges};
 use super::stranded::revert_stranded_keyspaces;
 use crate::commands::bucket::all_buckets;
@@ -175,9 +175,10 @@ pub(super) async fn build_plan(
         status: &status,
     };
     let keyspaces = keyspace_plans(client, &transition).await?;
-    // Neither newly created buckets nor replication risks may delay recovery from node loss.
+    // Skip the keyspace checks when recovering from node loss: neither newly created buckets nor
+    // replication risks may delay the recovery.
     let checked: &[KeyspacePlan] = if is_recovery { &[] } else { &keyspaces };
-    let reductions = fewer_replicas(&known, &next);
+    let reductions = fewer_replicas_warnings(&known, &next);
     let keyspace_warnings = [
         reverted,
         keyspace_warnings(&keyspaces),
@@ -211,7 +212,7 @@ pub(super) async fn build_plan(
     }
     blockers.extend(pending_cleanup_warnings(&known, &next, &status));
     warnings.extend(blockers.iter().cloned());
-    let losses = losses(&known, &apply);
+    let losses = count_partition_losses(&known, &apply);
     let forced = forced_change_warnings(&current, &apply, &status, losses);
     let mut risks = replication_risks(checked, &disk_warnings);
     let mut required_flag = String::new();
@@ -224,8 +225,8 @@ pub(super) async fn build_plan(
     }
     warnings.extend(forced);
     let plan = plan_id(&apply, &last_regions.leaving, checked)?;
-    let machines = MachineMap::of(current.nodes().iter().chain(next.nodes()));
-    let mut summary = describe(current.nodes(), staged.changes.iter());
+    let machines = MachineMap::from_specs(current.nodes().iter().chain(next.nodes()));
+    let mut summary = describe_changes(current.nodes(), staged.changes.iter());
     summary.sort_unstable();
     let planned = StagedPlan {
         leaving_buckets: last_regions.leaving,
@@ -233,9 +234,9 @@ pub(super) async fn build_plan(
         apply_args: format!(
             "--version {} --plan {plan}{required_flag}{}",
             next.version(),
-            direct.describe()
+            direct.to_command_line()
         ),
-        is_direct: !direct.describe().is_empty(),
+        is_direct: !direct.to_command_line().is_empty(),
         plan,
         blockers: Warning::group_by_machine(&blockers, &machines),
         risks,
@@ -387,7 +388,7 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) ->
 }
 
 /// Returns the name and replication factor of each keyspace that replicates to a region.
-fn keyspaces_in<'a>(
+fn keyspaces_in_region<'a>(
     region: &str,
     layout: &Layout,
     keyspaces: &'a [NamedKeyspace],
@@ -410,7 +411,7 @@ fn machine_count_warnings(next: &Layout, keyspaces: &[NamedKeyspace]) -> Vec<War
     let mut warnings = Vec::new();
     for region in next.regions() {
         let count = next.machines(region);
-        let in_region = keyspaces_in(region, next, keyspaces);
+        let in_region = keyspaces_in_region(region, next, keyspaces);
         let under_replicated: Vec<_> = in_region
             .iter()
             .filter(|(_, n)| *n > count)
@@ -441,7 +442,7 @@ fn region_warnings(current: &Layout, next: &Layout, keyspaces: &[NamedKeyspace])
     for region in next.regions() {
         let nodes = next.nodes().iter().filter(|n| n.region == region);
         let zones: BTreeSet<&str> = nodes.map(|n| n.zone.as_str()).collect();
-        let in_region = keyspaces_in(region, next, keyspaces);
+        let in_region = keyspaces_in_region(region, next, keyspaces);
         let Some((name, replicas)) = in_region.into_iter().max_by_key(|(_, n)| *n) else {
             warnings.push(Warning::new(
                 WarningCode::RegionUnused,
@@ -472,7 +473,7 @@ fn region_warnings(current: &Layout, next: &Layout, keyspaces: &[NamedKeyspace])
 }
 
 /// Renders the plan with one row per node, or with totals per machine.
-fn table(nodes: &[NodePlan], by_machine: bool) -> String {
+fn render_table(nodes: &[NodePlan], by_machine: bool) -> String {
     let first = if by_machine { "MACHINE" } else { "NODE" };
     let mut table = output::table(&[
         first,
@@ -509,7 +510,8 @@ fn table(nodes: &[NodePlan], by_machine: bool) -> String {
             sum(|node| node.partitions_after).to_string(),
             sum(|node| node.partitions_added).to_string(),
             sum(|node| node.partitions_removed).to_string(),
-            // A node may copy another keyspace for partitions that it already holds.
+            // A node that gains no partitions may still copy data, if its partitions gain a
+            // keyspace.
             match (sum(|node| node.partitions_added), bytes) {
                 (0, 0) => "-".to_owned(),
                 _ => human_bytes(bytes),
@@ -551,14 +553,14 @@ impl StagedPlan {
         }
         let nodes = &self.effect.nodes;
         let is_grouped =
-            MachineMap::new(nodes.iter().map(|n| (&*n.name, &*n.machine))).are_shared();
+            MachineMap::new(nodes.iter().map(|n| (&*n.name, &*n.machine))).has_multi_node_machine();
         if is_grouped && !self.warnings.is_empty() {
             output::warnings(&self.warnings)?;
             output::line("")?;
         }
         self.show_changes()?;
         output::line("")?;
-        output::lines(&table(nodes, is_grouped && !each_node))?;
+        output::lines(&render_table(nodes, is_grouped && !each_node))?;
         if !self.keyspaces.is_empty() {
             output::line("Partitions are counted once per node, across all keyspaces.")?;
         }

@@ -43,7 +43,7 @@ impl ProgressArgs {
                 let progress = read_progress(&client).await?;
                 match format {
                     Format::Json => output::json(&progress),
-                    Format::Table => show(&progress),
+                    Format::Table => print_progress(&progress),
                 }
             }
         })
@@ -56,7 +56,7 @@ async fn read_progress(client: &Client) -> Result<LayoutProgress, Failure> {
     Ok(LayoutProgress::new(&known, &status))
 }
 
-fn show(progress: &LayoutProgress) -> Result<(), Failure> {
+fn print_progress(progress: &LayoutProgress) -> Result<(), Failure> {
     output::lines(&format!(
         "Layout version {}: {}.\n",
         progress.version,
@@ -71,13 +71,13 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         "CLEANUP",
         "HINTS",
     ]);
-    for row in rows(&progress.nodes) {
+    for row in table_rows(&progress.nodes) {
         table.add_row(row);
     }
     output::lines(&table.trim_fmt())?;
     output::warnings(&progress.stalls())?;
     show_keyspace_purges(progress)?;
-    let unreachable = progress.waits_for();
+    let unreachable = progress.unresponsive_blockers();
     if unreachable.len() > 1 {
         remark(&format!(
             "Restart the nodes or restore connectivity. For permanently lost nodes only, run: \
@@ -117,7 +117,7 @@ fn describe_wait(progress: &LayoutProgress) -> String {
 
 /// Returns one table row per machine, or one per node if a machine's nodes differ in reachability
 /// or in their role in the change.
-fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
+fn table_rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     let machines = MachineMap::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let row = |group: &[&NodeProgress]| {
         let names: Vec<_> = group.iter().map(|node| &*node.name).collect();
@@ -128,7 +128,7 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
         let is_bootstrapped = group.iter().all(|node| node.bootstrapped);
         [
             machines.names(&names).concat(),
-            group[0].role.word().to_owned(),
+            group[0].role.display_name().to_owned(),
             sum(|node| node.bootstrap_partitions_done),
             sum(|node| node.bootstrap_partitions),
             if is_bootstrapped { "yes" } else { "no" }.to_owned(),

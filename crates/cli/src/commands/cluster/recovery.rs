@@ -8,15 +8,15 @@ use quorate_ring::NodeSpec;
 /// Returns whether `apply` is a recovery: it removes dead nodes, alters no keyspace, and adds
 /// regions only to replace those lost with the dead nodes.
 pub(super) fn is_recovery(current: &[NodeSpec], apply: &ApplyLayoutRequest) -> bool {
-    let before = regions(current);
-    let after = regions(&apply.nodes);
-    let failed = regions(current.iter().filter(|node| apply.dead.contains(&node.id)));
+    let before = region_names(current);
+    let after = region_names(&apply.nodes);
+    let failed = region_names(current.iter().filter(|node| apply.dead.contains(&node.id)));
     let added = after.difference(&before).count();
     let lost = failed.difference(&after).count();
     !apply.dead.is_empty() && apply.alterations.is_empty() && added <= lost
 }
 
-fn regions<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> BTreeSet<&'a str> {
+fn region_names<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> BTreeSet<&'a str> {
     nodes.into_iter().map(|node| node.region.as_str()).collect()
 }
 

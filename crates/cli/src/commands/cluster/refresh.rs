@@ -22,7 +22,8 @@ use crate::runtime;
 
 /// The per-node response timeout. A stopped node delays the command by this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of concurrent connections. Each one costs a socket, a handshake and two layouts.
+/// The maximum number of concurrent connections. Each one costs a socket, a handshake and the
+/// transfer of two layouts.
 const CONNECTIONS_MAX: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -69,7 +70,7 @@ impl RefreshArgs {
             ))
         })?;
         let config = self.cluster.load()?;
-        let (version, rows) = runtime::block_on(refresh(&dir, &config))?;
+        let (version, rows) = runtime::block_on(refresh_membership(&dir, &config))?;
         if format == Format::Json {
             return output::json(&json!({ "version": version, "nodes": rows }));
         }
@@ -114,11 +115,11 @@ fn config_file_name(dir: &Path, node: &NodeSpec) -> Option<String> {
 }
 
 /// Returns the latest layout version, and all nodes known to the directory or the cluster.
-async fn refresh(
+async fn refresh_membership(
     dir: &Path,
     config: &ClientConfig,
 ) -> Result<(u64, Vec<NodeRefreshResult>), Failure> {
-    let enrolled = quorate_server::enrolled(dir).map_err(Failure::new)?;
+    let enrolled = quorate_server::enrolled_nodes(dir).map_err(Failure::new)?;
     let mut membership = Membership::update(dir, &[]).map_err(Failure::new)?;
     let mut queried = BTreeSet::new();
     let mut responses = Vec::new();
@@ -138,7 +139,7 @@ async fn refresh(
         if addresses.is_empty() {
             break;
         }
-        let requests = stream::iter(addresses).map(|address| query(config, address));
+        let requests = stream::iter(addresses).map(|address| query_node(config, address));
         let results: Vec<_> = requests.buffer_unordered(CONNECTIONS_MAX).collect().await;
         let mut layouts = Vec::new();
         for result in results {
@@ -174,7 +175,7 @@ async fn refresh(
 }
 
 /// Connects to a node and fetches its layouts. Returns `None` if the node is unreachable.
-async fn query(config: &ClientConfig, address: String) -> Result<Option<Response>, Failure> {
+async fn query_node(config: &ClientConfig, address: String) -> Result<Option<Response>, Failure> {
     let node = match timeout(
         RESPONSE_TIMEOUT,
         SingleNodeClient::connect(config, &address),

@@ -6,12 +6,12 @@ use quorate_ring::Layout;
 
 use super::keyspace_plan::keyspaces_text;
 
-/// The flag that accepts the warnings of [`fewer_replicas`].
+/// The flag that accepts the warnings of [`fewer_replicas_warnings`].
 pub(super) const ACCEPT_FEWER_REPLICAS: &str = "--accept-fewer-replicas";
 
 /// Warns about each region of `next` in which keyspaces lose replicas for lack of machines.
 /// Lowering a replication factor and removing a whole region have their own warnings.
-pub(super) fn fewer_replicas(known: &NodeLayoutStatus, next: &Layout) -> Vec<Warning> {
+pub(super) fn fewer_replicas_warnings(known: &NodeLayoutStatus, next: &Layout) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for region in next.regions() {
         let machines = next.machines(region);
@@ -20,8 +20,9 @@ pub(super) fn fewer_replicas(known: &NodeLayoutStatus, next: &Layout) -> Vec<War
             if named.keyspace.is_system_keyspace() {
                 continue;
             }
-            // A change in progress may be undone, and a reduction in progress was already accepted.
-            let existing = replicas(&known.live.current, named, region).min(replicas(
+            // Use the lower of the current and the newest layout's replica counts: an increase in
+            // progress may be undone, and a reduction in progress was already accepted.
+            let existing = replica_count(&known.live.current, named, region).min(replica_count(
                 known.live.newest(),
                 named,
                 region,
@@ -49,7 +50,7 @@ pub(super) fn fewer_replicas(known: &NodeLayoutStatus, next: &Layout) -> Vec<War
 }
 
 /// Returns a keyspace's effective replica count in a region.
-fn replicas(layout: &Layout, named: &NamedKeyspace, region: &str) -> usize {
+fn replica_count(layout: &Layout, named: &NamedKeyspace, region: &str) -> usize {
     let replication = layout.replication(&named.keyspace);
     if !replication.covers(region) {
         return 0;
@@ -65,8 +66,8 @@ mod tests {
     use super::*;
     use crate::commands::cluster::keyspace_plan::tests::nodes;
 
-    /// Nodes 1 to 6 are in `eu`, and 7 to 9 in `us`.
-    fn select(ids: &[u64]) -> Vec<NodeSpec> {
+    /// Returns the nodes with these ids. Nodes 1 to 6 are in `eu`, and 7 to 9 in `us`.
+    fn nodes_with_ids(ids: &[u64]) -> Vec<NodeSpec> {
         let mut selected = nodes(&["eu", "eu", "us"]);
         selected.retain(|node| ids.contains(&node.id.0));
         selected
@@ -76,19 +77,24 @@ mod tests {
         Keyspace::new(3, None).unwrap()
     }
 
-    /// `live` lists the nodes of the current layout, and those of each change in progress.
+    /// Returns the warnings for a change to the nodes `next`. `live` lists the node ids of the
+    /// current layout, followed by those of each change in progress.
     fn warnings(
         live: &[&[u64]],
         next: Vec<NodeSpec>,
         alterations: &[ReplicationChange],
     ) -> Vec<Warning> {
         let mut layouts = LiveLayouts {
-            current: Layout::first(ClusterId(1), LayoutSpec::new(1, select(live[0]))).unwrap(),
+            current: Layout::first(ClusterId(1), LayoutSpec::new(1, nodes_with_ids(live[0])))
+                .unwrap(),
             changes: Vec::new(),
             throttle: BootstrapThrottle::default(),
         };
         for ids in &live[1..] {
-            let layout = layouts.newest().next_altered(select(ids), &[]).unwrap();
+            let layout = layouts
+                .newest()
+                .next_altered(nodes_with_ids(ids), &[])
+                .unwrap();
             let dead = [].into();
             let change = LayoutChange::new(ProposedLayout { layout, dead });
             layouts.changes.push(change);
@@ -103,11 +109,11 @@ mod tests {
                 keyspace: keyspace(),
             }],
         };
-        fewer_replicas(&known, &next)
+        fewer_replicas_warnings(&known, &next)
     }
 
     fn warns(live: &[&[u64]], next: &[u64]) -> bool {
-        !warnings(live, select(next), &[]).is_empty()
+        !warnings(live, nodes_with_ids(next), &[]).is_empty()
     }
 
     #[test]
@@ -131,7 +137,7 @@ mod tests {
 
     #[test]
     fn nodes_on_one_machine_hold_one_replica() {
-        let mut next = select(&[1, 2, 4]);
+        let mut next = nodes_with_ids(&[1, 2, 4]);
         next[2].machine = Some("node-1".to_owned());
         next[2].zone = next[0].zone.clone();
         let found = warnings(&[&[1, 2, 3]], next, &[]);
@@ -148,7 +154,10 @@ mod tests {
                 home: None,
             },
         }];
-        assert!(warnings(&[&[1, 2, 3]], select(&[1, 2]), &lowered).is_empty());
-        assert_eq!(warnings(&[&[1, 2, 3]], select(&[1]), &lowered).len(), 1);
+        assert!(warnings(&[&[1, 2, 3]], nodes_with_ids(&[1, 2]), &lowered).is_empty());
+        assert_eq!(
+            warnings(&[&[1, 2, 3]], nodes_with_ids(&[1]), &lowered).len(),
+            1
+        );
     }
 }

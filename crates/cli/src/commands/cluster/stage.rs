@@ -9,7 +9,9 @@ use quorate_report::{MachineMap, STAGED_KEYSPACE_PREFIX, StagedChange, Warning};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
-use super::machines::{current_nodes_named, describe, live_nodes, nodes_named, probe_joining};
+use super::machines::{
+    current_nodes_named, describe_changes, live_nodes, nodes_named, probe_joining,
+};
 use super::staged::{StagedChanges, description_file, join_change, read_nodes};
 use crate::commands::generation;
 use crate::failure::Failure;
@@ -307,7 +309,7 @@ async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failu
         generation::check_can_join(client, &known, node).await?;
     }
     let warnings = probe_joining(client, nodes).await;
-    for warning in Warning::group_by_machine(&warnings, &MachineMap::of(nodes)) {
+    for warning in Warning::group_by_machine(&warnings, &MachineMap::from_specs(nodes)) {
         output::remark(&warning.to_string());
     }
     Ok(())
@@ -349,7 +351,9 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
         let names: Vec<&str> = newest.nodes().iter().map(|n| n.name.as_str()).collect();
         return Err(Failure::NotFound(format!(
             "node or machine not found: {name} (available: {})",
-            MachineMap::of(newest.nodes()).names(&names).join(", ")
+            MachineMap::from_specs(newest.nodes())
+                .names(&names)
+                .join(", ")
         )));
     }
     let members: Vec<NodeSpec> = found
@@ -372,11 +376,11 @@ async fn stage(
     format: Format,
     changes: Vec<(String, StagedChange)>,
 ) -> Result<(), Failure> {
-    stage_with(client, format, changes, false).await
+    stage_with_override(client, format, changes, false).await
 }
 
 /// Like [`stage`]. With `override_buckets`, bucket quorums do not block a keyspace alteration.
-pub(crate) async fn stage_with(
+pub(crate) async fn stage_with_override(
     client: &Client,
     format: Format,
     changes: Vec<(String, StagedChange)>,
@@ -397,7 +401,7 @@ pub(crate) async fn stage_with(
         }
         Format::Table => {
             let changes = changes.iter().map(|(name, change)| (name, change));
-            for line in describe(known.live.newest().nodes(), changes) {
+            for line in describe_changes(known.live.newest().nodes(), changes) {
                 output::line(&format!("Staged: {line}."))?;
             }
             for description in replaced {

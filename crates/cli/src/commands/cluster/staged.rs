@@ -76,7 +76,7 @@ impl DirectChangeArgs {
     }
 
     /// Formats the changes as command-line arguments, each preceded by a space.
-    pub(super) fn describe(&self) -> String {
+    pub(super) fn to_command_line(&self) -> String {
         let dead = self.dead.iter().map(|name| format!(" --dead {name}"));
         let leave = self.leave.iter().map(|name| format!(" --leave {name}"));
         let join = self

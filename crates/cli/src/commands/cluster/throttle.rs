@@ -62,8 +62,8 @@ fn set_throttle(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Re
             if known == throttle {
                 return Ok(known);
             }
-            // Another setting is ordered after ours, because the node that accepted ours had not
-            // seen it yet. Submit ours again, so that it becomes the newest.
+            // Another throttle setting outranks this command's, because the accepting node had not
+            // seen it yet. Resubmit the setting, so that it becomes the newest.
             if known > throttle {
                 throttle = client
                     .set_bootstrap_throttle(bytes)
@@ -84,11 +84,11 @@ fn set_throttle(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Re
             "paused": throttle.is_paused(),
             "bytes_per_second": throttle.bytes_per_second.filter(|bytes| *bytes > 0),
         })),
-        Format::Table => output::line(&describe(throttle)),
+        Format::Table => output::line(&describe_throttle(throttle)),
     }
 }
 
-fn describe(throttle: BootstrapThrottle) -> String {
+fn describe_throttle(throttle: BootstrapThrottle) -> String {
     match throttle.bytes_per_second {
         Some(0) => "Paused rebalancing. To resume, run: quorate cluster resume".to_owned(),
         Some(bytes) => format!(

@@ -108,12 +108,15 @@ impl RedisImportArgs {
                  check the address and database",
             ));
         }
-        let commands = self.check.then(|| source.commands()).transpose()?;
+        let commands = self
+            .check
+            .then(|| source.command_call_counts())
+            .transpose()?;
         runtime::block_on(async {
             let mut target = None;
             if !self.check {
                 let client = cluster.connect().await?;
-                self.prepare(&client, &databases).await?;
+                self.prepare_buckets(&client, &databases).await?;
                 target = Some(ImportTarget {
                     client,
                     options,
@@ -147,7 +150,7 @@ impl RedisImportArgs {
     }
 
     /// Validates the target buckets of all databases before creating any that are missing.
-    async fn prepare(
+    async fn prepare_buckets(
         &self,
         client: &Client,
         databases: &BTreeMap<u32, SourceDatabaseStats>,

@@ -37,7 +37,7 @@ struct RedisTypeReader {
     length: &'static str,
     /// The command that returns the whole value, and the arguments that follow the key.
     read: (&'static str, &'static [&'static str]),
-    /// Converts the elements of that reply to a value.
+    /// Converts the elements of the `read` command's reply to a value.
     build: fn(Vec<Bytes>) -> Option<RedisValue>,
 }
 
@@ -52,7 +52,7 @@ const TYPES: &[RedisTypeReader] = &[
         name: "hash",
         length: "HLEN",
         read: ("HGETALL", &[]),
-        build: |elements| Some(RedisValue::Hash(pairs(elements).collect())),
+        build: |elements| Some(RedisValue::Hash(into_pairs(elements).collect())),
     },
     RedisTypeReader {
         name: "set",
@@ -72,7 +72,7 @@ const TYPES: &[RedisTypeReader] = &[
         read: ("ZRANGE", &["0", "-1", "WITHSCORES"]),
         build: |elements| {
             let score = |text: Bytes| Score::new(str::from_utf8(&text).ok()?.parse().ok()?);
-            let members = pairs(elements).map(|(member, text)| Some((member, score(text)?)));
+            let members = into_pairs(elements).map(|(member, text)| Some((member, score(text)?)));
             members.collect::<Option<_>>().map(RedisValue::SortedSet)
         },
     },
@@ -82,7 +82,7 @@ const TYPES: &[RedisTypeReader] = &[
 struct SourceKey {
     name: Vec<u8>,
     type_reader: &'static RedisTypeReader,
-    /// The approximate size of its value.
+    /// The approximate size of the key's value, in bytes.
     bytes: usize,
 }
 
@@ -92,9 +92,9 @@ pub(super) struct Reader<'a> {
     /// The database number.
     database: u32,
     value_bytes_max: usize,
-    /// Redis 6 has no `PEXPIRETIME`, and reports only the remaining TTL.
+    /// Whether the server supports `PEXPIRETIME`. Redis 6 reports only the remaining TTL.
     has_absolute_times: bool,
-    /// Some hosted servers reject `MEMORY USAGE`.
+    /// Whether the server supports `MEMORY USAGE`, which some hosted servers reject.
     supports_memory_usage: bool,
     /// The jobs for the next batch.
     jobs: Vec<KeyImportJob>,
@@ -110,7 +110,8 @@ impl Reader<'_> {
     ) -> Result<(), Failure> {
         // Probe for command support with an empty key. An error reply would echo the key, and the
         // `redis` crate requires errors to be UTF-8.
-        let probes = source.query_all([key_command("PEXPIRETIME", b""), memory_usage(b"")])?;
+        let probes =
+            source.query_all([key_command("PEXPIRETIME", b""), memory_usage_command(b"")])?;
         let mut reader = Reader {
             source,
             database,
@@ -146,7 +147,7 @@ impl Reader<'_> {
         }
     }
 
-    fn add(&mut self, name: &[u8], action: ImportAction) {
+    fn push_job(&mut self, name: &[u8], action: ImportAction) {
         self.jobs.push((to_text(name), action));
     }
 
@@ -157,7 +158,7 @@ impl Reader<'_> {
         for (name, response) in names.into_iter().zip(responses) {
             let type_name: String = self.source.parse(response)?;
             match TYPES.iter().find(|known| known.name == type_name) {
-                _ if type_name == "none" => self.add(&name, ImportAction::Gone),
+                _ if type_name == "none" => self.push_job(&name, ImportAction::Gone),
                 _ if to_text(&name).len() > KEY_BYTES_MAX => {
                     let size = name.len();
                     let half = KEY_BYTES_MAX / 2 - 1;
@@ -165,9 +166,9 @@ impl Reader<'_> {
                         "key too long: {size} bytes (limit {KEY_BYTES_MAX}, or {half} if it is \
                          not UTF-8 or starts with \\x)"
                     );
-                    self.add(&name, ImportAction::Skip(reason));
+                    self.push_job(&name, ImportAction::Skip(reason));
                 }
-                None => self.add(
+                None => self.push_job(
                     &name,
                     ImportAction::Skip(format!("unsupported type: {type_name}")),
                 ),
@@ -191,14 +192,15 @@ impl Reader<'_> {
         let mut fitting = Vec::new();
         let mut counted = Vec::new();
         for (mut key, response) in keys.into_iter().zip(responses) {
-            // If the type has changed, reading the value will fail, too.
+            // An error reply means that the key's type has changed. The later read of the value
+            // then fails too.
             let length = integer_reply(&response).unwrap_or(0);
             let checked = match key.type_reader.name {
                 "string" => check_size("bytes", length, self.value_bytes_max),
                 _ => check_size("items", length, Limits::default().items_max),
             };
             match checked {
-                Err(reason) => self.add(&key.name, ImportAction::Skip(reason)),
+                Err(reason) => self.push_job(&key.name, ImportAction::Skip(reason)),
                 Ok(()) if key.type_reader.name == "string" => {
                     key.bytes = length;
                     fitting.push(key);
@@ -207,7 +209,9 @@ impl Reader<'_> {
             }
         }
         let responses = if self.supports_memory_usage {
-            let queries = counted.iter().map(|(key, _)| memory_usage(&key.name));
+            let queries = counted
+                .iter()
+                .map(|(key, _)| memory_usage_command(&key.name));
             self.source.query_all(queries)?
         } else {
             Vec::new()
@@ -223,7 +227,7 @@ impl Reader<'_> {
             let bytes_min = used.saturating_sub(overhead) / 2;
             if bytes_min > max {
                 let reason = format!("value too large: {used} bytes in memory (limit {max})");
-                self.add(&key.name, ImportAction::Skip(reason));
+                self.push_job(&key.name, ImportAction::Skip(reason));
             } else {
                 fitting.push(key);
             }
@@ -261,7 +265,7 @@ impl Reader<'_> {
             let action = match results {
                 [_, Response::Int(-2)] => ImportAction::Gone,
                 [content, Response::Int(ms)] => {
-                    match elements(content).and_then(key.type_reader.build) {
+                    match reply_elements(content).and_then(key.type_reader.build) {
                         Some(value) => {
                             let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
                             self.import_action(key, value, expires_ms, checks_fields)?
@@ -271,7 +275,7 @@ impl Reader<'_> {
                 }
                 _ => ImportAction::Skip("source returned no value".to_owned()),
             };
-            self.add(&key.name, action);
+            self.push_job(&key.name, action);
         }
         Ok(())
     }
@@ -317,7 +321,7 @@ pub(super) fn key_command(name: &str, key: &[u8]) -> Cmd {
     command
 }
 
-fn memory_usage(key: &[u8]) -> Cmd {
+fn memory_usage_command(key: &[u8]) -> Cmd {
     let mut command = cmd("MEMORY");
     command.arg(("USAGE", key, "SAMPLES", 0));
     command
@@ -339,7 +343,7 @@ fn integer_reply(response: &Response) -> Option<usize> {
 }
 
 /// Returns the strings in a bulk string or array reply, or `None` for an error reply.
-fn elements(response: &Response) -> Option<Vec<Bytes>> {
+fn reply_elements(response: &Response) -> Option<Vec<Bytes>> {
     let element = |response: &Response| match response {
         Response::BulkString(element) => Some(Bytes::copy_from_slice(element)),
         _ => None,
@@ -350,7 +354,7 @@ fn elements(response: &Response) -> Option<Vec<Bytes>> {
     }
 }
 
-fn pairs(elements: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Bytes)> {
+fn into_pairs(elements: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Bytes)> {
     let mut elements = elements.into_iter();
     std::iter::from_fn(move || elements.next().zip(elements.next()))
 }

@@ -34,7 +34,7 @@ const LISTED_MAX: usize = 1_000;
 /// The length at which keys are truncated in the text output.
 const KEY_CHARS_MAX: usize = 200;
 
-/// The import outcome for a key. The numbers are its size in bytes.
+/// The import outcome for a key. The numeric fields hold the value's size in bytes.
 pub(super) enum Outcome {
     Stored(usize),
     Unchanged(usize),

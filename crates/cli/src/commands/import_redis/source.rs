@@ -97,7 +97,7 @@ impl RedisSource {
             info = info.set_redis_settings(login.set_password(password));
         }
         let address = info.addr().to_string();
-        // Only the first call in a process has an effect.
+        // Only the first provider installation in a process succeeds, so ignore the error.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = match tls.load()? {
             Some(files) => redis::Client::build_with_tls(info, files),
@@ -204,7 +204,7 @@ impl RedisSource {
     }
 
     /// Returns the call count of each command that the server has executed.
-    pub(super) fn commands(&mut self) -> Result<BTreeMap<String, u64>, Failure> {
+    pub(super) fn command_call_counts(&mut self) -> Result<BTreeMap<String, u64>, Failure> {
         let info: String = self.query(cmd("INFO").arg("commandstats"))?;
         let rows = info.lines().filter_map(|line| {
             let (name, text) = line.strip_prefix("cmdstat_")?.split_once(':')?;

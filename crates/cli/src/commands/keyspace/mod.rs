@@ -97,19 +97,19 @@ impl KeyspaceArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
             KeyspaceCommand::List(ListArgs { cluster }) => runtime::block_on(async {
-                let (known, buckets) = read(&cluster.connect().await?).await?;
+                let (known, buckets) = read_layouts_and_buckets(&cluster.connect().await?).await?;
                 let keyspaces: Vec<_> = known
                     .keyspaces
                     .iter()
                     .map(|named| KeyspaceDescription::new(named, known.live.newest(), &buckets))
                     .collect();
-                list(&keyspaces, format)
+                print_keyspace_list(&keyspaces, format)
             }),
             KeyspaceCommand::Describe(DescribeArgs { name, cluster }) => runtime::block_on(async {
-                let (known, buckets) = read(&cluster.connect().await?).await?;
-                let named = find(&name, &known.keyspaces, &buckets)?;
+                let (known, buckets) = read_layouts_and_buckets(&cluster.connect().await?).await?;
+                let named = find_keyspace(&name, &known.keyspaces, &buckets)?;
                 let keyspace = KeyspaceDescription::new(named, known.live.newest(), &buckets);
-                show(&keyspace, format)
+                print_keyspace(&keyspace, format)
             }),
             KeyspaceCommand::Alter(alter) => runtime::block_on(alter.run(format)),
         }
@@ -119,10 +119,10 @@ impl KeyspaceArgs {
 impl AlterArgs {
     async fn run(self, format: Format) -> Result<(), Failure> {
         let client = self.cluster.connect().await?;
-        let (known, buckets) = read(&client).await?;
-        let named = find(&self.name, &known.keyspaces, &buckets)?;
+        let (known, buckets) = read_layouts_and_buckets(&client).await?;
+        let named = find_keyspace(&self.name, &known.keyspaces, &buckets)?;
         // Referring to a keyspace by name or by id must produce the same staged change.
-        let is_ambiguous = find(&named.name, &known.keyspaces, &buckets).is_err();
+        let is_ambiguous = find_keyspace(&named.name, &known.keyspaces, &buckets).is_err();
         let name = if is_ambiguous {
             &self.name
         } else {
@@ -136,17 +136,19 @@ impl AlterArgs {
             home: self.replication.home,
         });
         let changes = vec![(format!("{STAGED_KEYSPACE_PREFIX}{name}"), change)];
-        super::cluster::stage_with(&client, format, changes, self.override_buckets).await
+        super::cluster::stage_with_override(&client, format, changes, self.override_buckets).await
     }
 }
 
-async fn read(client: &Client) -> Result<(NodeLayoutStatus, Vec<BucketDescription>), Failure> {
+async fn read_layouts_and_buckets(
+    client: &Client,
+) -> Result<(NodeLayoutStatus, Vec<BucketDescription>), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     Ok((known, all_buckets(client).await?))
 }
 
 /// Finds a keyspace by its name or its id.
-fn find<'a>(
+fn find_keyspace<'a>(
     name: &str,
     keyspaces: &'a [NamedKeyspace],
     buckets: &[BucketDescription],
@@ -192,7 +194,7 @@ fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
     )
 }
 
-fn list(keyspaces: &[KeyspaceDescription], format: Format) -> Result<(), Failure> {
+fn print_keyspace_list(keyspaces: &[KeyspaceDescription], format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&json!({ "keyspaces": keyspaces }));
     }
@@ -210,7 +212,7 @@ fn list(keyspaces: &[KeyspaceDescription], format: Format) -> Result<(), Failure
     output::lines(&table.trim_fmt())
 }
 
-fn show(keyspace: &KeyspaceDescription, format: Format) -> Result<(), Failure> {
+fn print_keyspace(keyspace: &KeyspaceDescription, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(keyspace);
     }
@@ -297,18 +299,21 @@ pub(crate) mod tests {
     #[test]
     fn an_ambiguous_name_needs_an_id() {
         let keyspaces = [shop(3), shop(5)];
-        assert_eq!(find("shop", &keyspaces[..1], &[]).unwrap(), &keyspaces[0]);
+        assert_eq!(
+            find_keyspace("shop", &keyspaces[..1], &[]).unwrap(),
+            &keyspaces[0]
+        );
         let id = keyspaces[1].keyspace.id().to_string();
-        let error = find("shop", &keyspaces, &[]).unwrap_err();
+        let error = find_keyspace("shop", &keyspaces, &[]).unwrap_err();
         assert!(error.to_string().contains(&id), "{error}");
-        assert_eq!(find(&id, &keyspaces, &[]).unwrap(), &keyspaces[1]);
+        assert_eq!(find_keyspace(&id, &keyspaces, &[]).unwrap(), &keyspaces[1]);
     }
 
     #[test]
     fn error_for_a_bucket_name_suggests_its_keyspace() {
         let keyspaces = [shop(3)];
         let buckets = ["carts", "orders"].map(|name| bucket(name, &keyspaces[0], "quorum"));
-        let error = find("orders", &keyspaces, &buckets)
+        let error = find_keyspace("orders", &keyspaces, &buckets)
             .unwrap_err()
             .to_string();
         assert!(error.contains("'shop' (other buckets: carts);"), "{error}");

@@ -65,7 +65,8 @@ pub(crate) fn run_if_supervisor() -> Option<Result<(), Failure>> {
     let program = arguments.next()?;
     Some(runtime::block_on(async {
         let result = run_command(parent, &program, arguments).await;
-        // Killing the group would lose the exit code, so other systems leave that to the parent.
+        // Outside Linux, killing the process group would also kill the supervisor and lose the exit
+        // code, so the parent does it unless it has died.
         if IS_LINUX || getppid() != Some(parent) {
             kill_and_reap(getpid());
         }
@@ -100,7 +101,8 @@ async fn run_command(parent: Pid, program: &OsStr, arguments: env::ArgsOs) -> Re
 pub(super) fn signal_command(supervisor: Pid, signal: Signal) {
     let processes = descendants(supervisor);
     for signal in [signal, Signal::CONT] {
-        // A subreaper must outlive the command.
+        // On Linux, do not send SIGKILL to the whole group: it includes the supervisor, which must
+        // outlive the command as its subreaper.
         let signals_group = !IS_LINUX || signal != Signal::KILL;
         if signals_group {
             let _ = kill_process_group(supervisor, signal);

@@ -200,7 +200,7 @@ pub fn plain(operation: Operation) -> Write {
 
 pub fn named(operation: Operation, id: &str) -> Write {
     Write {
-        id: Some(OpId::of(id).unwrap()),
+        id: Some(OpId::parse(id).unwrap()),
         ..plain(operation)
     }
 }

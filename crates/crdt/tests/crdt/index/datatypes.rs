@@ -79,7 +79,7 @@ impl Workload for DataTypeWorkload {
                 generate(replica.kind, random)
             })
             .collect();
-        let mut id = OpId::of(&random.0.to_string()).ok();
+        let mut id = OpId::parse(&random.0.to_string()).ok();
         if id.is_some() && !random.one_in(2) {
             id = None;
         }
@@ -144,7 +144,7 @@ fn the_index_serves_all_additions() {
                 let at_ms = Some(START_MS + 60_000 + step);
                 replica.write(&write_of(OperationBatch {
                     operations: vec![addition(kind, random)],
-                    id: OpId::of(&step.to_string()).ok(),
+                    id: OpId::parse(&step.to_string()).ok(),
                     retry: false,
                     expiry: rule.map(|rule| ExpiryUpdate { at_ms, rule }),
                 }));

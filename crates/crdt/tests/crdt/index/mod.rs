@@ -215,7 +215,7 @@ fn run_history<W: Workload>(kind: ValueKind, random: &mut Random) -> Vec<Indexed
         replica.vary_inputs(random);
         let delta = match random.below(30) {
             0 => replica.record.clone(),
-            1 => kind.rules().dispensable(&replica.record, now_ms),
+            1 => kind.rules().pruning_delta(&replica.record, now_ms),
             _ => {
                 let write = workload.next(replica, random);
                 // A replica may reject a write after it has computed the delta.

@@ -15,8 +15,8 @@ pub(crate) enum SiblingFormat {
 /// Returns multipart if `Accept` weights it higher than JSON, and JSON otherwise.
 pub(crate) fn preferred_sibling_format(headers: &HeaderMap) -> SiblingFormat {
     let ranges = media_ranges(headers);
-    let json = weight(&ranges, "application", "json");
-    let multipart = weight(&ranges, "multipart", "mixed");
+    let json = media_type_weight(&ranges, "application", "json");
+    let multipart = media_type_weight(&ranges, "multipart", "mixed");
     if multipart > json {
         SiblingFormat::Multipart
     } else {
@@ -38,7 +38,8 @@ fn media_ranges(headers: &HeaderMap) -> Vec<(String, u16)> {
 /// Whether `Accept` weights newline-delimited JSON higher than plain JSON.
 pub(crate) fn wants_ndjson(headers: &HeaderMap) -> bool {
     let ranges = media_ranges(headers);
-    weight(&ranges, "application", "x-ndjson") > weight(&ranges, "application", "json")
+    media_type_weight(&ranges, "application", "x-ndjson")
+        > media_type_weight(&ranges, "application", "json")
 }
 
 /// Whether `Accept` explicitly lists server-sent events, with at least the weight of JSON.
@@ -46,13 +47,15 @@ pub(crate) fn wants_event_stream(headers: &HeaderMap) -> bool {
     let ranges = media_ranges(headers);
     let is_named = ranges.iter().any(|(range, _)| range == "text/event-stream");
     is_named
-        && weight(&ranges, "text", "event-stream") >= weight(&ranges, "application", "json").max(1)
+        && media_type_weight(&ranges, "text", "event-stream")
+            >= media_type_weight(&ranges, "application", "json").max(1)
 }
 
 /// Whether `Accept` gives OpenMetrics a greater weight than plain text.
 pub(crate) fn wants_open_metrics(headers: &HeaderMap) -> bool {
     let ranges = media_ranges(headers);
-    weight(&ranges, "application", "openmetrics-text") > weight(&ranges, "text", "plain")
+    media_type_weight(&ranges, "application", "openmetrics-text")
+        > media_type_weight(&ranges, "text", "plain")
 }
 
 /// Parses one media range and its weight in thousandths. Parameters other than `q` are ignored.
@@ -75,7 +78,7 @@ fn parse_media_range(text: &str) -> Option<(String, u16)> {
 }
 
 /// The weight of a media type, from the most specific range that covers it.
-fn weight(ranges: &[(String, u16)], kind: &str, subtype: &str) -> u16 {
+fn media_type_weight(ranges: &[(String, u16)], kind: &str, subtype: &str) -> u16 {
     [
         format!("{kind}/{subtype}"),
         format!("{kind}/*"),

@@ -81,7 +81,7 @@ pub(crate) async fn read(
                 ProblemKind::TooLarge,
                 format!("value too large (limit {limit} bytes); the write was not applied."),
             )
-            .with("limit", limit));
+            .with_member("limit", limit));
         }
         if !permit.grow(data.len()) {
             return Err(Rejection::Overloaded.into());
@@ -135,7 +135,8 @@ pub(crate) fn drain_in_background(mut body: Body) {
     tokio::spawn(tokio::time::timeout(LINGER_TIME_MAX, discard));
 }
 
-/// Accumulates a body. One that arrives in a single frame, as small ones do, is not copied.
+/// Accumulates a request body. A body that arrives in a single frame, as small ones do, is not
+/// copied.
 #[derive(Default)]
 struct BodyBuffer {
     first: Bytes,
@@ -143,7 +144,7 @@ struct BodyBuffer {
 }
 
 impl BodyBuffer {
-    /// Returns the buffered length. At most one of the two fields is non-empty.
+    /// Returns the buffered length. At most one of `first` and `all` is non-empty.
     fn len(&self) -> usize {
         self.first.len() + self.all.len()
     }
@@ -221,22 +222,22 @@ mod tests {
     }
 
     async fn rejection_kind(body: Body) -> ProblemKind {
-        let pool = limits().bodies();
-        let problem = read(body, pool.share(None)).await.unwrap_err();
+        let pool = limits().new_body_pool();
+        let problem = read(body, pool.permit_for_address(None)).await.unwrap_err();
         assert_eq!(pool.taken(), 0);
         problem.kind()
     }
 
     #[tokio::test]
     async fn chunks_are_concatenated() {
-        let pool = limits().bodies();
+        let pool = limits().new_body_pool();
         for (given, expected) in [
             (&[][..], &b""[..]),
             (&["12345678"], b"12345678"),
             (&["1", "", "23", "45678"], b"12345678"),
             (&["", "1"], b"1"),
         ] {
-            let permit = pool.share(None);
+            let permit = pool.permit_for_address(None);
             let (bytes, permit) = read(chunked_body(given), permit).await.unwrap();
             assert_eq!(bytes, expected);
             assert_eq!(pool.taken(), expected.len());
@@ -282,11 +283,11 @@ mod tests {
     async fn a_stalled_body_is_rejected_even_if_much_arrived_before() {
         let most = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"123456"))]);
         let body = Body::from_stream(most.chain(stream::pending()));
-        let permit = limits().bodies().share(None);
+        let permit = limits().new_body_pool().permit_for_address(None);
         let problem = read(body, permit).await.unwrap_err();
         assert_eq!(problem.kind(), ProblemKind::BodyTimeout);
-        // Enough bytes arrived in the first rate window to earn a second one, in which nothing
-        // arrived.
+        // The first rate window met the minimum rate, so the timeout occurs in the second window,
+        // in which nothing arrived.
         let detail = problem.detail();
         assert!(
             detail.starts_with("request body timeout: received 0 bytes in 20ms"),
@@ -296,14 +297,14 @@ mod tests {
 
     #[tokio::test]
     async fn unfinished_bodies_have_a_memory_limit() {
-        let pool = limits().bodies();
-        let first = read(chunked_body(&["1234567"]), pool.share(None)).await;
+        let pool = limits().new_body_pool();
+        let first = read(chunked_body(&["1234567"]), pool.permit_for_address(None)).await;
         let (_, permit) = first.unwrap();
         let six_bytes = || chunked_body(&["1234", "56"]);
-        let rejected = read(six_bytes(), pool.share(None)).await;
+        let rejected = read(six_bytes(), pool.permit_for_address(None)).await;
         assert_eq!(rejected.unwrap_err().kind(), ProblemKind::Overloaded);
         drop(permit);
-        let accepted = read(six_bytes(), pool.share(None)).await;
+        let accepted = read(six_bytes(), pool.permit_for_address(None)).await;
         assert!(accepted.is_ok());
     }
 }

@@ -12,7 +12,7 @@ use crate::shared::quotas::Quotas;
 
 /// Charges the bytes of a body as they are transferred.
 pub(crate) fn charge_body(quotas: &Arc<Quotas>, credential: &Arc<str>, body: Body) -> Body {
-    if !quotas.limits_bytes() {
+    if !quotas.has_bandwidth_limit() {
         return body;
     }
     Body::new(MeteredBody {

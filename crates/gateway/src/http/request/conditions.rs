@@ -26,7 +26,7 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Condition>, Pro
     )
 }
 
-/// Validates the syntax of a get's conditional headers. `selection` evaluates them.
+/// Validates the syntax of a get's conditional headers. The `selection` module evaluates them.
 pub(crate) fn check_syntax(headers: &HeaderMap) -> Result<(), Problem> {
     EntityTagMatch::parse(headers, &IF_MATCH)?;
     EntityTagMatch::parse(headers, &IF_NONE_MATCH).map(drop)

@@ -61,7 +61,8 @@ impl<'a> BodyReader<'a> {
         let decoder: Pin<Box<dyn AsyncRead + Send>> = match codings.as_str() {
             "gzip" | "x-gzip" => {
                 let mut decoder = GzipDecoder::new(compressed);
-                // Otherwise everything after the first member would be lost.
+                // A gzip stream may have several members. By default, the decoder drops all but the
+                // first.
                 decoder.multiple_members(true);
                 Box::pin(decoder)
             }
@@ -205,7 +206,7 @@ mod tests {
         }
     }
 
-    /// A decoder would otherwise allocate a window of up to 2 GiB for a few bytes.
+    /// Without the window limit, a few bytes of input could make a decoder allocate up to 2 GiB.
     #[tokio::test]
     async fn a_zstd_frame_with_a_huge_window_is_rejected() {
         // The magic number, a descriptor without content size, and a window of 2^31 bytes.

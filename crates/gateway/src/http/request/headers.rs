@@ -57,8 +57,8 @@ pub(crate) fn parse_metadata(headers: &HeaderMap) -> Result<ValueMetadata, Probl
             ProblemKind::TooLarge,
             format!("invalid content type or metadata: {rejection}."),
         )
-        .with("size", size)
-        .with("limit", META_BYTES_MAX));
+        .with_member("size", size)
+        .with_member("limit", META_BYTES_MAX));
     }
     Ok(metadata)
 }
@@ -93,8 +93,8 @@ pub(crate) fn decode_context(source: &str, text: &[u8]) -> Result<Bytes, Problem
     decode_token(source, text)
 }
 
-/// Decodes a base64url token that a node issued earlier. `source` names the header or field, for
-/// error messages.
+/// Decodes a base64url causal context or session token that a node issued earlier. `source` names
+/// the header or field, for error messages.
 pub(crate) fn decode_token(source: &str, text: &[u8]) -> Result<Bytes, Problem> {
     URL_SAFE_NO_PAD
         .decode(text)

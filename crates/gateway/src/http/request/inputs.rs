@@ -35,7 +35,8 @@ pub(crate) enum Header {
     Meta,
     LastEventId,
     ContentEncoding,
-    /// Unsupported. Ignoring it would let the client assume that a write is safe to retry.
+    /// `Idempotency-Key`, which is unsupported. Ignoring it would let the client assume that a
+    /// write is safe to retry.
     IdempotencyKey,
     /// A header that every route accepts.
     Common,
@@ -109,7 +110,7 @@ impl Header {
             }
             Header::Common | Header::Unknown => (Malformed, "unknown request header"),
         };
-        let name = params::shorten(name.as_str());
+        let name = params::truncate_for_error(name.as_str());
         let detail = format!("header '{name}' does not apply to this request: {remedy}.");
         Problem::new(kind, detail)
     }

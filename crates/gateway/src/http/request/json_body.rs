@@ -12,7 +12,7 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value as Json};
 use serde_path_to_error::Segment;
 
-use super::params::shorten;
+use super::params::truncate_for_error;
 use crate::http::problem::{Problem, ProblemKind};
 
 /// The largest body, in bytes, that is parsed on the thread that serves this node. Parsing it takes
@@ -63,13 +63,13 @@ pub(crate) fn parse_object(document: &[u8], example: &str) -> Result<Json, Probl
         Err(error) if error.inner().is_data() => {
             let location = match error.path().to_string() {
                 path if path == "." => "body".to_owned(),
-                path => shorten(&path),
+                path => truncate_for_error(&path),
             };
-            let problem =
-                Problem::malformed(format!("{location}: {}.", error.inner())).with("at", location);
+            let problem = Problem::malformed(format!("{location}: {}.", error.inner()))
+                .with_member("at", location);
             return Err(match error.path().iter().take(2).collect::<Vec<_>>()[..] {
                 [Segment::Map { key }, Segment::Seq { index }] if key == "ops" => {
-                    problem.with("index", *index)
+                    problem.with_member("index", *index)
                 }
                 _ => problem,
             });
@@ -129,7 +129,10 @@ impl<'de> Visitor<'de> for StrictVisitor {
         let mut members = Map::new();
         while let Some(name) = map.next_key::<String>()? {
             if members.contains_key(&name) {
-                let message = format!("field '{}' specified more than once", shorten(&name));
+                let message = format!(
+                    "field '{}' specified more than once",
+                    truncate_for_error(&name)
+                );
                 return Err(de::Error::custom(message));
             }
             members.insert(name, map.next_value::<StrictJson>()?.0);
@@ -142,5 +145,5 @@ fn too_many_items_problem() -> Problem {
     Problem::malformed(format!(
         "too many elements and fields in request body (limit {NAMED_MAX}); split the request."
     ))
-    .with("limit", NAMED_MAX)
+    .with_member("limit", NAMED_MAX)
 }

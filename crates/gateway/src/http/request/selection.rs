@@ -81,7 +81,7 @@ pub(crate) fn check_conditions<'a>(
             format!("precondition 'if-match' failed: current ETag is {tag}."),
         ));
     }
-    // The weak comparison is enough here.
+    // `If-None-Match` uses weak comparison, which ignores the `W/` prefix of a tag.
     let cached = entity_tags(headers, IF_NONE_MATCH)
         .map(|candidate| candidate.strip_prefix("W/").unwrap_or(candidate))
         .find(|candidate| tag_matches(candidate, tag));

@@ -23,7 +23,8 @@ use super::render::EVENT_STREAM;
 use crate::http::slices::stream_slices;
 use crate::http::tags::COMPRESSED_SUFFIX;
 
-/// Smaller responses are not compressed, because encoding would cost more than it saves.
+/// The minimum size of a response to compress, in bytes. For smaller ones, encoding would cost more
+/// than it saves.
 const SIZE_MIN: usize = 16 << 10;
 
 /// How many bytes are compressed at a time. A slice takes about a millisecond, which keeps
@@ -154,7 +155,8 @@ fn should_compress(response: &HttpResponse) -> bool {
         )
         && memory::content_length(response).is_none_or(|length| length >= SIZE_MIN)
         && is_text(response.headers())
-        // An encoder would delay events, and hold a lot of memory for the duration of the watch.
+        // Event streams are not compressed: an encoder would delay events, and hold a lot of memory
+        // for the duration of the watch.
         && response.headers().get(CONTENT_TYPE) != Some(&EVENT_STREAM)
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn change_from_json(
     expiry: Option<ExpirySpec>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let document = Document::from_json(json).map_err(|error| {
-        Problem::malformed(format!("invalid operation: {error}.")).with("at", error.at)
+        Problem::malformed(format!("invalid operation: {error}.")).with_member("at", error.at)
     })?;
     let context = document
         .context
@@ -75,7 +75,7 @@ pub(crate) fn respond(
     }
     value_headers::insert_expires(response_headers, crdt.expires_ms);
     if cached_tag.is_some() {
-        // The document may be sent compressed.
+        // The response varies by `Accept-Encoding`, because the document may be sent compressed.
         response_headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);

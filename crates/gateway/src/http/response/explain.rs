@@ -40,7 +40,7 @@ pub(crate) fn attach(
         return response;
     };
     let mut response = response.unwrap_or_else(|problem| {
-        let problem = problem.with("explain", to_json(explanation));
+        let problem = problem.with_member("explain", to_json(explanation));
         problem.into_response()
     });
     response
@@ -58,7 +58,7 @@ pub(crate) fn to_header_value(explanation: &Explanation) -> HeaderValue {
             break;
         }
         text = to_ascii_json(&TruncatedExplanation {
-            explanation: Some(&shorten(explanation, list_length)),
+            explanation: Some(&truncate_lists(explanation, list_length)),
             truncated: format!(
                 "Trace truncated to {list_length} entries per list and {TEXT_CHARS_MAX} \
                  characters per string (full size {} bytes, header limit {HEADER_BYTES_MAX}).",
@@ -88,7 +88,7 @@ fn truncate_text(text: &mut String) {
 }
 
 /// Shortens the lists of an explanation. The required quorums and some replicas are always kept.
-fn shorten(explanation: &Explanation, list_length: usize) -> Explanation {
+fn truncate_lists(explanation: &Explanation, list_length: usize) -> Explanation {
     let mut explanation = explanation.clone();
     explanation.siblings.truncate(list_length);
     explanation.siblings.iter_mut().for_each(truncate_text);
@@ -202,7 +202,7 @@ mod tests {
             let kept_replicas = truncated["replicas"].as_array().expect("a list");
             assert!(kept_replicas.len() >= 3, "{truncated}");
         }
-        // No real name is this long, but if there were one, the response must still be sent.
+        // No real name is this long, but the response must be sent even with an oversized name.
         let mut explanation = explanation(1, 1, "");
         explanation.coordinator = "x".repeat(20_000);
         assert!(parse_header(&explanation)["truncated"].is_string());

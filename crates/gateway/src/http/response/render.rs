@@ -32,8 +32,11 @@ pub(crate) const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/even
 ///
 /// # Errors
 /// Fails if the request failed, or if there is no value to return.
-pub(crate) fn key_result(operation: Operation, response: Response) -> Result<KeyResponse, Problem> {
-    match (operation, response.of_key()) {
+pub(crate) fn extract_key_result(
+    operation: Operation,
+    response: Response,
+) -> Result<KeyResponse, Problem> {
+    match (operation, response.into_key_response()) {
         (Operation::Get | Operation::Expire, Ok(KeyResponse::Absent)) => Err(key_not_found()),
         (_, Ok(KeyResponse::Found(KeyContent::Values { siblings, .. }))) if siblings.is_empty() => {
             Err(key_not_found())
@@ -108,8 +111,8 @@ pub(crate) fn respond(
             }
         }
     };
-    // Among writes, only a put stores a value that a context can cover. Base64url is always a valid
-    // header value.
+    // Among writes, only a put returns a context, because only a put stores a value. Base64url
+    // is always a valid header value.
     if !context.is_empty()
         && let Ok(value) = HeaderValue::from_str(&encode_context(&context))
     {
@@ -135,14 +138,14 @@ fn key_not_found() -> Problem {
     Problem::new(ProblemKind::KeyNotFound, "key not found.")
 }
 
-/// A response with the status 200.
+/// Builds a `200 OK` response.
 pub(crate) fn ok(content_type: HeaderValue, body: impl Into<Body>) -> HttpResponse {
     let mut response = HttpResponse::new(body.into());
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
 
-/// A response with the status 200 and a JSON document.
+/// Builds a `200 OK` response with a JSON body.
 pub(crate) fn ok_json(document: &impl Serialize) -> HttpResponse {
     // Strings, numbers and lists always serialise.
     ok(JSON, serde_json::to_vec(document).unwrap_or_default())
@@ -185,7 +188,7 @@ fn single_value_response(
                 ProblemKind::RangeNotSatisfiable,
                 format!("range start out of bounds (value size {size} bytes)."),
             );
-            let mut response = problem.with("size", size).into_response();
+            let mut response = problem.with_member("size", size).into_response();
             insert_content_range(&mut response, "*", size);
             return Ok(response);
         }
@@ -198,7 +201,7 @@ fn single_value_response(
         selection,
         ContentSelection::NotModified(_) | ContentSelection::Partial(_)
     ) {
-        // The whole value may be sent compressed.
+        // The response varies by `Accept-Encoding`, because a whole value may be sent compressed.
         headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
     }
     let tag = match selection {

@@ -111,7 +111,7 @@ pub(crate) async fn delete(
             "confirmation required: dropping a bucket deletes all its data; pass the bucket \
              name as ?confirm=NAME.",
         )
-        .with("parameter", "confirm"));
+        .with_member("parameter", "confirm"));
     }
     send_request(
         backend,
@@ -129,7 +129,7 @@ fn skips_unreachable_regions(parts: &Parts) -> Result<bool, Problem> {
     };
     value.parse().map_err(|_| {
         let detail = format!("invalid parameter '{NAME}': expected true or false.");
-        Problem::new(ProblemKind::BadParameter, detail).with("parameter", NAME)
+        Problem::new(ProblemKind::BadParameter, detail).with_member("parameter", NAME)
     })
 }
 
@@ -184,7 +184,7 @@ fn action_for_condition(
 fn parse_property_changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
     let invalid_properties = |reason: String| {
         Problem::new(ProblemKind::BadProperties, format!("{reason}."))
-            .with("valid", PROPERTIES.to_vec())
+            .with_member("valid", PROPERTIES.to_vec())
     };
     let mut changes = PropertyChanges::default();
     if document.is_empty() {

@@ -29,7 +29,7 @@ const PROMETHEUS: HeaderValue =
 const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-/// The metrics of the node, in the format that the client accepts.
+/// Serves `/metrics`: the node's metrics, in the format that the client accepts.
 pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<HttpResponse, Problem> {
     let text = backend.metrics()?;
     let mut response = if accept::wants_open_metrics(&parts.headers) {
@@ -42,8 +42,8 @@ pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Http
     Ok(response)
 }
 
-/// The nodes, their status, and current problems.
-pub(crate) async fn overview(
+/// Serves `/v1/cluster`: the nodes, their status, and current problems.
+pub(crate) async fn get_overview(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
@@ -82,8 +82,8 @@ async fn fetch_status(
     }
 }
 
-/// The progress of a layout change.
-pub(crate) async fn progress(
+/// Serves the progress of the current layout change.
+pub(crate) async fn get_layout_progress(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
@@ -93,7 +93,7 @@ pub(crate) async fn progress(
 }
 
 /// Returns the staged layout changes and their effect.
-pub(crate) async fn plan(
+pub(crate) async fn get_layout_plan(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
@@ -107,7 +107,8 @@ pub(crate) async fn plan(
     } else {
         let known = fetch_layout_status(backend, parts).await?;
         let status = fetch_status(backend, parts).await?;
-        // Computing a layout takes milliseconds, and this thread serves the whole node.
+        // Use a blocking task: computing a layout takes milliseconds, and this thread serves the
+        // whole node.
         tokio::task::spawn_blocking(move || compute_plan(&known, &staged, &status))
             .await
             .unwrap_or_else(|error| resume_unwind(error.into_panic()))
@@ -154,7 +155,7 @@ async fn staged_changes(
         };
         for key in listing.keys {
             let get = Request::Get(Get::new(CLUSTER_BUCKET, key.clone(), Options::default()));
-            let siblings = match backend.call(header.clone(), get).await.of_key() {
+            let siblings = match backend.call(header.clone(), get).await.into_key_response() {
                 Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => siblings,
                 Ok(KeyResponse::Absent) => continue,
                 Ok(other) => return Err(unexpected_response(other.into())),

@@ -9,7 +9,7 @@ use crate::http::problem::Problem;
 use crate::http::request::{headers, json_body};
 use crate::http::response::render::ok_json;
 
-/// Begins an experiment.
+/// Starts the fault injection experiment that the request body describes.
 pub(crate) async fn put(
     gateway: &Gateway,
     parts: &Parts,

@@ -40,7 +40,8 @@ pub(crate) async fn handle_key_request(
         }
     };
 
-    // Held until the response arrives, because the body is in memory until then.
+    // Hold the body's memory permit until the response arrives, because the body is in memory until
+    // then.
     let mut _permit = None;
     let expiry = params.lifetime;
     let action = match operation {
@@ -97,13 +98,14 @@ pub(crate) async fn handle_key_request(
         }
     };
     let (response, response_metadata) = gateway.send_request(parts, &params, request).await?;
-    let response = render::key_result(operation, response).and_then(|response| {
+    let response = render::extract_key_result(operation, response).and_then(|response| {
         if let (Operation::Get, KeyResponse::Found(content)) = (operation, &response) {
             let crdt = match content {
                 KeyContent::Crdt(crdt) => Some(crdt.kind),
                 KeyContent::Values { .. } => None,
             };
-            // A touch fails here only if it has raced with the creation of its bucket.
+            // `check_touch` has already checked a get with `touch`, so such a get fails here only
+            // if it raced with the creation of its bucket.
             check_route_matches_kind(path, crdt).map_err(|problem| match expiry {
                 Some(_) => problem.prefix_detail("TTL updated, but the read failed"),
                 None => problem,

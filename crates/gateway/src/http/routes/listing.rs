@@ -217,7 +217,7 @@ async fn respond_with_page(
     Ok(response)
 }
 
-/// The contents of each listed key, as JSON.
+/// Renders each listed key and its values as JSON.
 fn render_items(listing: Listing) -> Result<Vec<SegmentedBody>, Problem> {
     let contents = listing.keys.into_iter().zip(listing.contents);
     contents
@@ -225,7 +225,7 @@ fn render_items(listing: Listing) -> Result<Vec<SegmentedBody>, Problem> {
         .collect()
 }
 
-/// The contents of a key, as single-line JSON.
+/// Renders a key and its values as single-line JSON.
 pub(super) fn render_item(key: String, content: KeyContent) -> Result<SegmentedBody, Problem> {
     match content {
         KeyContent::Values { siblings, context } => {
@@ -300,7 +300,7 @@ async fn respond_with_stream(
         });
         match held {
             Ok(lines) => stream::iter([Ok(lines)]).left_stream(),
-            Err(problem) => abort(&problem).right_stream(),
+            Err(problem) => abort_stream(&problem).right_stream(),
         }
     });
     let mut response = HttpResponse::new(Body::from_stream(pages));
@@ -311,10 +311,10 @@ async fn respond_with_stream(
 }
 
 /// Ends a stream by sending an error line and then aborting the response.
-fn abort(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes>> + use<> {
+fn abort_stream(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes>> + use<> {
     tracing::warn!("listing aborted");
     stream::iter([Ok(error_line(problem))]).chain(stream::once(async {
-        // Gives the server time to send the error line. Otherwise, it would be lost.
+        // Yield so that the server sends the error line before the response is aborted.
         tokio::task::yield_now().await;
         Err(io::Error::other(
             "listing aborted; see the last line of the response",

@@ -29,7 +29,7 @@ pub(crate) async fn handle_lock_request(
     let params = params::parse(operation, parts.uri.query())?;
     let Some(id) = &params.lock_id else {
         let detail = "missing parameter 'id'; use a new random id per acquisition.";
-        return Err(Problem::new(ProblemKind::BadParameter, detail).with("parameter", "id"));
+        return Err(Problem::new(ProblemKind::BadParameter, detail).with_member("parameter", "id"));
     };
     let action = Action::Lock(lock_operation(operation, id, &params)?);
     let request = Request::Write(Write::one(KeyWrite::new(&bucket, &key, action)));
@@ -68,8 +68,9 @@ fn lock_operation(
         Operation::Release => LockOperation::Release(id),
         _ => LockOperation::Acquire {
             client: LockClient {
-                // The name defaults to the id, because it must be the same in all requests with
-                // that id, and the client's address may change behind a load balancer.
+                // The holder name defaults to the lock id rather than the client's address, because
+                // the name must be the same in all requests with that id, and the address may
+                // change behind a load balancer.
                 name: params.lock_name.as_ref().unwrap_or(&id).clone(),
                 id,
                 lease_ms: params.lease_ms.unwrap_or(LOCK_LEASE_MS_DEFAULT),
@@ -87,7 +88,9 @@ fn respond(operation: Operation, key: &str, response: Response) -> Result<HttpRe
         Response::Lock(LockOutcome::Done) => None,
         Response::Lock(LockOutcome::Busy(busy)) => {
             let detail = format!("lock '{key}' is held by {}.", busy.holder);
-            return Err(Problem::new(ProblemKind::Locked, detail).with("holder", busy.holder));
+            return Err(
+                Problem::new(ProblemKind::Locked, detail).with_member("holder", busy.holder)
+            );
         }
         Response::Lock(LockOutcome::NotHeld) => {
             let detail = format!("lock '{key}' is not held by the specified id.");

@@ -48,17 +48,18 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
 /// The size in bytes at which no more events are added to a chunk.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The cost, in throttle steps, of sending a chunk and each of its events. Each byte costs one more
-/// step.
+/// The fixed cost of sending a chunk, in the work units of the watch's CPU throttle. Each byte sent
+/// costs one more unit.
 const CHUNK_STEPS: usize = 16 << 10;
+/// The fixed cost of each event in a chunk, in the work units of the watch's CPU throttle.
 const EVENT_STEPS: usize = 256;
-/// The cost, in throttle steps, of encoding one byte of an event.
+/// The cost of encoding one byte of an event, in the work units of the watch's CPU throttle.
 const ENCODING_STEPS: usize = 8;
 /// A stream yields to other tasks after encoding this many bytes of one value.
 const ENCODING_SLICE_BYTES: usize = 256 << 10;
-/// The maximum number of session tokens and bytes in an event id, because proxies limit header
-/// sizes.
+/// The maximum number of session tokens in an event id, because proxies limit header sizes.
 const ID_SESSIONS_MAX: usize = 4;
+/// The maximum size of an event id, because proxies limit header sizes.
 const ID_BYTES_MAX: usize = 4 << 10;
 
 /// Watches the key in the path.
@@ -103,7 +104,7 @@ async fn respond(
 ) -> Result<HttpResponse, Problem> {
     let sessions = parse_last_event_id(&parts.headers)?;
     gateway.backend.check_reads(&bucket)?;
-    gateway.backend.ready().map_err(not_ready)?;
+    gateway.backend.ready().map_err(not_ready_problem)?;
     let (mut watch, account) = gateway.watch(&bucket, target);
     if let Some(sessions) = sessions {
         gateway.charge_requests(sessions.len())?;
@@ -124,8 +125,8 @@ async fn respond(
     };
     let chunks = stream::unfold(Some(Box::new(events)), async |events| {
         let mut events = events?;
-        // A client can keep the server from polling this body. A task is always polled, so streams
-        // waiting on its throttle or encoding still make progress.
+        // Produce the chunk in a separate task. A slow client can keep the server from polling this
+        // body, which would block other streams that wait for the same throttle or encoded value.
         let task = tokio::spawn(async move { (events.next_chunk().await, events) });
         let (chunk, events) = AbortOnDropHandle::new(task).await.ok()?;
         Some(match chunk? {
@@ -152,12 +153,12 @@ async fn respond(
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, EVENT_STREAM);
     headers.insert(VARY, HeaderValue::from_static("accept"));
-    // Otherwise nginx delays events until its buffer is full.
+    // Disable proxy buffering, or nginx would delay events until its buffer is full.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
 
-fn not_ready(reason: String) -> Problem {
+fn not_ready_problem(reason: String) -> Problem {
     let detail = format!("node is not ready: {reason}; retry the watch on another node.");
     Problem::new(ProblemKind::NotReady, detail)
 }
@@ -264,9 +265,9 @@ impl EventStream {
                     .is_ok();
             self.gateway.backend.check_reads(&self.bucket)?;
             let ready = self.readiness.check(&self.gateway.backend);
-            ready.map_err(not_ready)?;
+            ready.map_err(not_ready_problem)?;
             if may_send && let Some(event) = &self.next {
-                self.account.throttle.admit(CHUNK_STEPS).await;
+                self.account.throttle.acquire_time_slice(CHUNK_STEPS).await;
                 if let Ok(estimate) = self.memory.reserve(payload_bytes(event) + 2 * CHUNK_BYTES) {
                     let pieces = self.encode_chunk().await?;
                     let size = pieces.iter().map(Bytes::len).sum();
@@ -331,7 +332,7 @@ impl EventStream {
         // `Err`.
         let encode_for_cache = || async move {
             let text = self.encode(key, snapshot).await.map_err(Err)?;
-            let mut _memory = self.account.cache_share();
+            let mut _memory = self.account.cache_permit();
             if self.watch.is_shared() && _memory.grow(size_of::<CachedPayload>() + text.len()) {
                 Ok(Bytes::from_owner(CachedPayload { text, _memory }))
             } else {

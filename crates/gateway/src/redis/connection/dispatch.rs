@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use quorate_redis::{
-    Arguments, Budget, Command, Error, ExecutionMode, FrontendCommand, Reply, ReplyWriter, shown,
+    Arguments, Budget, Command, Error, ExecutionMode, FrontendCommand, Reply, ReplyWriter,
+    argument_excerpt,
 };
 use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,7 +23,7 @@ use super::session::Session;
 use crate::redis::budget::command_bytes;
 use crate::redis::execution::pipeline::{Pipeline, prevent_unsafe_retry};
 use crate::redis::execution::scripts::script_keys;
-use crate::redis::execution::transaction::time;
+use crate::redis::execution::transaction::time_reply;
 use crate::redis::execution::watch::watch_keys;
 use crate::redis::pubsub::subscriber::Subscriber;
 use crate::redis::stats::Outcome;
@@ -87,7 +88,7 @@ async fn wait_for_disconnect(
     inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>,
 ) {
     tokio::time::sleep(HALF_CLOSED_TIME).await;
-    while caller.backend.denied().is_none()
+    while caller.backend.token_error().is_none()
         && timeout(TOKEN_CHECK_INTERVAL, inbox.wait_for_close())
             .await
             .is_err()
@@ -133,7 +134,7 @@ impl Connection {
                     _ = closing.wait_for(|closes| *closes) => return Ok(()),
                 }
             }
-            let share = self.session.caller.backend.share_of(&frontend.replies);
+            let share = self.session.caller.backend.new_permit(&frontend.replies);
             let mut pipeline = Pipeline::new(&frontend.executor, share);
             self.read_commands(&mut inbox, &mut pipeline).await;
             if !pipeline.is_empty() || pipeline.is_full {
@@ -194,7 +195,7 @@ impl Connection {
         let session = &self.session;
         let mut queue = std::mem::take(&mut *subscriber.queue());
         let aborted = async {
-            while session.caller.backend.denied().is_none() {
+            while session.caller.backend.token_error().is_none() {
                 let must_close = subscriber.must_close.notified();
                 if timeout(TOKEN_CHECK_INTERVAL, must_close).await.is_ok() {
                     break;
@@ -231,7 +232,7 @@ impl Connection {
                 Ok(Some(argv)) if pipeline.is_empty() => self.session.check_token().map(|()| argv),
                 Ok(Some(argv)) => Ok(argv),
                 Ok(None) => return,
-                // Running the pipeline will release memory.
+                // Stop reading and run the pipeline first, which releases memory.
                 Err(Error::OutOfMemory(_)) if !pipeline.is_empty() => return,
                 Err(error) => Err(error),
             };
@@ -258,12 +259,12 @@ impl Connection {
                 self.must_close = true;
                 return;
             }
-            let command = Command::of(&argv);
+            let command = Command::from_argv(&argv);
             let ends_pipeline = command.as_ref().is_ok_and(|command| ends_pipeline(command));
             let may_log_in = command
                 .as_ref()
                 .is_ok_and(|command| is_allowed_before_auth(command));
-            if !may_log_in && pipeline.is_empty() && !self.slot.claim(None) {
+            if !may_log_in && pipeline.is_empty() && !self.slot.claim_slot(None) {
                 if !argv[0].eq_ignore_ascii_case(b"ping") {
                     return self.reject_over_limit(pipeline).await;
                 }
@@ -273,7 +274,7 @@ impl Connection {
             let caller = &self.session.caller;
             if pipeline.is_empty() {
                 caller.wait_for_quota().await;
-            } else if ends_pipeline || !caller.admit() {
+            } else if ends_pipeline || !caller.try_charge_request() {
                 // Run the earlier commands first, so that they do not wait for this one.
                 return inbox.put_back(argv);
             }
@@ -297,10 +298,11 @@ impl Connection {
             }
             inbox.needs_token = self.session.needs_token();
             if may_log_in {
-                // The replies of further commands are charged to the new credential.
+                // End the pipeline, so that the replies of further commands are charged to the new
+                // credential.
                 pipeline.is_full = true;
                 if let Some(name) = &self.session.caller.credential
-                    && !(self.slot.claim(Some(name)) && inbox.assign(name))
+                    && !(self.slot.claim_slot(Some(name)) && inbox.assign_to_credential(name))
                 {
                     return self.reject_over_limit(pipeline).await;
                 }
@@ -343,7 +345,10 @@ impl Connection {
         }
         if name == "unknown" {
             // The client's error quotes the arguments, which must not be logged.
-            let reason = format!("unknown command '{}'", shown(&argv[0]).escape_debug());
+            let reason = format!(
+                "unknown command '{}'",
+                argument_excerpt(&argv[0]).escape_debug()
+            );
             self.frontend
                 .context
                 .stats
@@ -423,7 +428,8 @@ impl Connection {
 
     /// Clears and returns the connection's watch.
     fn unwatch(&mut self) -> Option<Arc<Watch>> {
-        // Return before `make_mut`: a new caller would force the pending commands to run.
+        // Return early if there is no watch: `make_mut` could create a new `ClientContext`, which
+        // would force the pending commands to run.
         self.session.caller.watch.as_ref()?;
         Arc::make_mut(&mut self.session.caller).watch.take()
     }
@@ -432,7 +438,7 @@ impl Connection {
     async fn run(&mut self, command: &'static Command, args: &[Bytes], pipeline: &mut Pipeline) {
         let caller = &self.session.caller;
         let arguments = Arguments::new(command.name, args);
-        pipeline.spend(command_bytes(args)).await;
+        pipeline.record_work(command_bytes(args)).await;
         let reply = match command.run {
             ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) => {
                 return pipeline.add(caller, command, args).await;
@@ -441,8 +447,9 @@ impl Connection {
                 let mut budget = Budget::for_values(self.frontend.context.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
-                // A budget step costs about as much time as processing a byte.
-                pipeline.spend(steps - budget.steps()).await;
+                // One unit of the command's work budget costs about as much time as processing a
+                // byte.
+                pipeline.record_work(steps - budget.steps()).await;
                 reply
             }
             ExecutionMode::MultiKey(..) => {
@@ -455,7 +462,7 @@ impl Connection {
                 .frontend
                 .executor
                 .scripts
-                .script_call(caller, command, arguments)
+                .parse_script_call(caller, command, arguments)
             {
                 Ok(call) => return Box::pin(pipeline.add_script(caller, command, call)).await,
                 Err(error) if error.is_limit() => {
@@ -512,7 +519,13 @@ impl Connection {
                 arguments.integer()?;
                 caller.acquire_store().await?.acknowledged_replicas().await
             }
-            P::Script => frontend.executor.scripts.script(&caller, arguments).await,
+            P::Script => {
+                frontend
+                    .executor
+                    .scripts
+                    .run_script_command(&caller, arguments)
+                    .await
+            }
             P::Info => {
                 let text = info(
                     &frontend.context.stats,
@@ -523,7 +536,7 @@ impl Connection {
                 );
                 Ok(Reply::bulk(text.await))
             }
-            P::Time => Ok(time()),
+            P::Time => Ok(time_reply()),
             P::Ping => session.ping(arguments.rest()),
             P::Select => session.select(arguments),
             P::Auth => session.auth(arguments.rest()).await,

@@ -35,7 +35,7 @@ const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 pub(super) struct ReceiveBuffer<R> {
     frontend: Arc<Frontend>,
     from: R,
-    /// The target of the next socket read.
+    /// The buffer into which the next socket read writes.
     buffer: BytesMut,
     /// Received chunks that have not been parsed yet.
     received: VecDeque<Bytes>,
@@ -57,7 +57,10 @@ pub(super) struct ReceiveBuffer<R> {
 impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
     pub(super) fn new(from: R, frontend: Arc<Frontend>, client: ClientAddress) -> Self {
         ReceiveBuffer {
-            memory: MemoryBudget::new(frontend.received.share(Some(client)), OWN_BYTES),
+            memory: MemoryBudget::new(
+                frontend.received.permit_for_address(Some(client)),
+                OWN_BYTES,
+            ),
             needs_token: frontend.context.rules.requires_token,
             frontend,
             from,
@@ -73,8 +76,8 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
     }
 
     /// Charges the buffer to this credential. Returns false if that exceeds the credential's limit.
-    pub(super) fn assign(&self, credential: &Arc<str>) -> bool {
-        self.memory.assign(credential)
+    pub(super) fn assign_to_credential(&self, credential: &Arc<str>) -> bool {
+        self.memory.assign_to_credential(credential)
     }
 
     /// Returns the size limits for one command, which also apply to a whole transaction.
@@ -109,7 +112,7 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
             }
             let (argv, count) = self.parse()?;
             self.yield_budget
-                .spend(count + argv.as_deref().map_or(0, command_bytes))
+                .record_work(count + argv.as_deref().map_or(0, command_bytes))
                 .await;
             if let Some(argv) = argv {
                 self.progress = None;
@@ -221,7 +224,7 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
             for chunk in chunks {
                 writer.write_all(&chunk).await?;
                 count += chunk.len();
-                yield_budget.spend(chunk.len()).await;
+                yield_budget.record_work(chunk.len()).await;
             }
             writer.flush().await.map(|()| count)
         };

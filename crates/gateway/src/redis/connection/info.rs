@@ -33,7 +33,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 /// After listing a page, the frontend pauses for this multiple of the time it took. This caps key
 /// counting at 5 % of the time, regardless of the number of clients.
 const PAUSE_FACTOR: u32 = 19;
-/// A count that started longer ago is neither reported nor resumed.
+/// A key count whose scan started longer ago than this is neither reported nor resumed.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// Builds the `INFO` reply for the requested sections.
@@ -218,7 +218,8 @@ async fn keyspace_line(
     let keys = match counts.lock(database).keys(Instant::now()) {
         Some(0) => return None,
         Some(keys) => keys.to_string(),
-        // Without a line, the database would look empty.
+        // The count is unknown. Report `nan`, because omitting the line would make the database
+        // look empty.
         None => "nan".to_owned(),
     };
     Some(format!(
@@ -243,14 +244,14 @@ impl KeyCounts {
 
 #[derive(Debug, Default)]
 struct KeyCount {
-    /// The last completed pass.
+    /// The last completed scan of the database.
     complete: Option<KeyCountScan>,
     unfinished: Option<KeyCountScan>,
-    /// No page is listed before this time.
+    /// Key counting is paused until this time.
     paused_until: Option<Instant>,
 }
 
-/// A pass over all keys of a database.
+/// A scan that counts all keys of a database.
 #[derive(Clone, Debug)]
 struct KeyCountScan {
     began: Instant,
@@ -266,13 +267,14 @@ impl KeyCountScan {
 }
 
 impl KeyCount {
-    /// Returns the pass for which the caller should list a page, or `None` while counting is
+    /// Returns the scan for which the caller should list a page, or `None` while counting is
     /// paused.
     fn begin_page(&mut self, now: Instant) -> Option<KeyCountScan> {
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
-        // Excludes other clients, and expires even if this client disconnects before `end_page`.
+        // The pause keeps other clients from listing concurrently, and expires even if this client
+        // disconnects before `end_page`.
         self.paused_until = Some(now + PAGE_TIME_MAX * PAUSE_FACTOR);
         let unfinished = self.unfinished.clone().filter(|pass| pass.is_recent(now));
         Some(unfinished.unwrap_or(KeyCountScan {

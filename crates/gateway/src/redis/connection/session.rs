@@ -20,13 +20,14 @@ const TEXT_BYTES_MAX: usize = 1 << 10;
 /// The state of a connection.
 pub(super) struct Session {
     frontend: Arc<Frontend>,
-    /// Replaced when the token or the database changes. Pending commands keep the previous value.
+    /// The client's identity and database. It is replaced when either changes, and pending commands
+    /// keep the previous value.
     pub(super) caller: Arc<ClientContext>,
     pub(super) version: Version,
     id: i64,
     client: ClientAddress,
     name: Bytes,
-    /// `None` until the first subscribe or unsubscribe command.
+    /// The pub/sub subscriptions. `None` until the first subscribe or unsubscribe command.
     subscriptions: Option<Subscriptions>,
 }
 
@@ -56,7 +57,7 @@ impl Session {
 
     /// Checks that the client's token, if any, has not been revoked and has not expired.
     pub(super) fn check_token(&self) -> Result<(), Error> {
-        match self.caller.backend.denied() {
+        match self.caller.backend.token_error() {
             None | Some(AuthError::NotLoaded) => Ok(()),
             Some(reason) => Err(Error::NoAuth(
                 format!("authentication failed: {reason}").into(),
@@ -237,8 +238,8 @@ impl Session {
             ("setname", [name]) => self.set_name(name),
             // Accepted and ignored: these only describe the client or tune memory eviction.
             ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
-            // Clients probe for this when they connect. Redis returns the same error, so it is not
-            // counted as a rejection.
+            // Clients probe for this subcommand when they connect. Redis returns the same error, so
+            // it is not counted as a rejection.
             ("maint_notifications", _) => Err(Error::invalid(
                 "unknown subcommand 'maint_notifications' of CLIENT",
             )),

@@ -15,7 +15,7 @@ use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::commands::KeyOperation;
 
 /// Checks that a command supports keys with different hash tags.
-pub(super) fn check(command: &Command) -> Result<(), Error> {
+pub(super) fn check_supported(command: &Command) -> Result<(), Error> {
     if let ExecutionMode::MultiKey(_, KeyScope::AnyHashTags) = command.run {
         return Ok(());
     }
@@ -25,7 +25,7 @@ pub(super) fn check(command: &Command) -> Result<(), Error> {
     Err(Error::Unsupported(message.into()))
 }
 
-/// Runs a command that has passed [`check`].
+/// Runs a command that has passed [`check_supported`].
 pub(super) async fn run(
     caller: &Arc<ClientContext>,
     command: &'static Command,
@@ -40,7 +40,7 @@ pub(super) async fn run(
     let keys = command.keys(arguments);
     let combining = async {
         read_set.read_all(&keys).await?;
-        read_set.combine(command, arguments, &keys).await
+        read_set.evaluate_multi_key(command, arguments, &keys).await
     };
     let (reply, _) = combining.await.map_err(|AbortError(error)| error)?;
     if let Some(watch) = &caller.watch {
@@ -67,7 +67,7 @@ async fn rename(
                 &source.snapshot(&keys[0])?.buffer,
                 &ValueBuffer::new(None, None, 0),
             ];
-            let (reply, writes) = command.run_together(&buffers, keys, &mut Budget::new(0));
+            let (reply, writes) = command.run_multi_key(&buffers, keys, &mut Budget::new(0));
             abort_on_error(&[reply])?;
             let (deletes, copy): (Vec<_>, _) =
                 writes.into_iter().partition(|(index, _)| *index == 0);

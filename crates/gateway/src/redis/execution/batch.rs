@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::read_set::{AHEAD_MAX, CommitOutcome, ReadSet};
-use super::scripts::{ScriptEngine, deadline_exceeded, owner_of};
+use super::scripts::{ScriptEngine, deadline_exceeded, script_owner};
 use super::transaction::{OptimisticTransaction, SLICE_MAX, TransactionError, TransactionReplies};
 use super::watch::check_versions;
 use crate::shared::run_queue;
@@ -37,7 +37,7 @@ struct QueuedTransaction {
     reply_to: oneshot::Sender<TransactionResult>,
 }
 
-/// Identifies a transaction queue by owner and hash tag.
+/// Identifies a transaction queue by its owner (credential and bucket) and hash tag.
 type QueueId = (Owner, Bytes);
 
 /// The transactions queued for the next batch, per hash tag. An entry exists as long as the task
@@ -99,11 +99,11 @@ impl Executor {
         let (mut transactions, receivers): (VecDeque<_>, Vec<_>) = queued.unzip();
         if let Some(hash_tag) = hash_tag {
             let mut queues = self.queues.lock();
-            match queues.entry((owner_of(&caller), hash_tag)) {
+            match queues.entry((script_owner(&caller), hash_tag)) {
                 Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
                 Entry::Vacant(entry) => {
                     let serve = Arc::clone(self).serve_hash_tag(entry.key().clone());
-                    tokio::spawn(run_queue::inherit(serve));
+                    tokio::spawn(run_queue::schedule_in_current_connection(serve));
                     entry.insert(transactions);
                 }
             }
@@ -169,9 +169,9 @@ impl Batcher {
             return;
         };
         let caller = Arc::clone(&first.caller);
-        // Counts as in flight for scheduling, because other clients may be waiting for this batch's
-        // reservation.
-        let _in_flight = caller.backend.begin();
+        // Mark the batch as in flight for the run queue, because other clients may be waiting for
+        // its reservation.
+        let _in_flight = caller.backend.mark_in_flight();
         let mut read_set = ReadSet::new(
             &caller,
             &first.memory,
@@ -188,9 +188,9 @@ impl Batcher {
                 let replies = result.as_ref().ok().and_then(Option::as_ref);
                 queued
                     .transaction
-                    .release(replies.map_or(&[], Vec::as_slice));
-                // The retry's read set would not reveal a key that was created and deleted in
-                // between.
+                    .release_replies(replies.map_or(&[], Vec::as_slice));
+                // Check watched keys before a retry, because the retry's read set would not reveal
+                // a key that was created and deleted in between.
                 if let Some(watch) = &queued.transaction.watch
                     && replies.is_some()
                     && matches!(commit, Ok(CommitOutcome::KeyChanged))
@@ -215,7 +215,7 @@ impl Batcher {
             }
         }
         // Each key read counts against the credential's rate limit. Each transaction has already
-        // been charged for one.
+        // been charged for one read.
         for _ in count..reads {
             caller.wait_for_quota().await;
         }

@@ -21,16 +21,17 @@ use super::scripts::{ScriptCall, script_keys};
 use super::transaction::{OptimisticTransaction, TransactionStep};
 use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES, YieldBudget};
 use crate::redis::pubsub::channels::ChannelRegistry;
-use crate::redis::stats::{RedisStats, outcome_of};
+use crate::redis::stats::{RedisStats, classify_error};
 use crate::redis::store::caller::ClientContext;
-use crate::redis::store::client::{Store, TIMEOUT, random};
+use crate::redis::store::client::{Store, TIMEOUT, random_u64};
 use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::encoding::check_key;
 use crate::redis::store::watched::Watch;
 use crate::shared::resource_pool::ResourcePermit;
 
-/// A pipeline is full when it reaches this many commands, or `BYTES_MAX`.
+/// A pipeline is full when it reaches this many commands.
 const COMMANDS_MAX: usize = 1_000;
+/// A pipeline is full when its commands reach this many bytes.
 const BYTES_MAX: usize = 1 << 20;
 /// The command limit for a client that has yet to authenticate.
 const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
@@ -48,7 +49,7 @@ const SCRIPT_BYTES: usize = 4 << 10;
 pub(crate) struct Pipeline {
     executor: Arc<Executor>,
     slots: Vec<ReplySlot>,
-    /// Pending commands.
+    /// The tasks that have been added but have not run yet.
     waiting: Option<PendingTasks>,
     /// The `MULTI` whose commands are being added.
     multi: Option<PendingTransaction>,
@@ -63,7 +64,7 @@ pub(crate) struct Pipeline {
 
 struct PendingTransaction {
     first_slot: usize,
-    /// With a watch, nothing runs until the `MULTI` ends.
+    /// The connection's `WATCH`, if any. With a watch, no command runs until the `MULTI` ends.
     watch: Option<Arc<Watch>>,
 }
 
@@ -81,8 +82,11 @@ enum ReplySlot {
 impl ReplySlot {
     /// Whether a valid command was rejected, as opposed to failing through a client error.
     fn is_rejected(&self) -> bool {
-        let is_rejected =
-            |reply: &Reply| reply.error().is_some_and(|e| outcome_of(e).is_rejection());
+        let is_rejected = |reply: &Reply| {
+            reply
+                .error()
+                .is_some_and(|e| classify_error(e).is_rejection())
+        };
         matches!(self, ReplySlot::Ready(_, reply) if is_rejected(reply))
             || matches!(self, ReplySlot::OnKeys(_, replies) if replies.iter().any(is_rejected))
     }
@@ -99,10 +103,11 @@ struct PendingTasks {
     tasks: usize,
 }
 
-/// A step, with the position of its reply.
+/// The part of a command that applies to one key or hash tag, with the position of its reply.
 struct Task {
     position: ReplyPosition,
-    /// Identifies the unit: the first reply slot of the command or its `MULTI`.
+    /// The index of the first reply slot of the task's command or `MULTI`. Tasks on one hash tag
+    /// with the same value commit atomically.
     unit: usize,
     step: TransactionStep,
 }
@@ -140,7 +145,7 @@ pub(crate) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> 
 }
 
 impl Pipeline {
-    /// `replies` is the client's share of the memory for replies.
+    /// Creates an empty pipeline. `replies` is the client's share of the reply memory pool.
     pub(crate) fn new(executor: &Arc<Executor>, replies: ResourcePermit) -> Pipeline {
         Pipeline {
             executor: Arc::clone(executor),
@@ -182,12 +187,12 @@ impl Pipeline {
             }
         };
         self.slots.push(ReplySlot::Ready(name, reply));
-        self.yield_budget.spend(bytes).await;
+        self.yield_budget.record_work(bytes).await;
     }
 
-    /// Accounts for processed bytes. See [`YieldBudget::spend`].
-    pub(crate) async fn spend(&mut self, bytes: usize) {
-        self.yield_budget.spend(bytes).await;
+    /// Accounts for processed bytes. See [`YieldBudget::record_work`].
+    pub(crate) async fn record_work(&mut self, bytes: usize) {
+        self.yield_budget.record_work(bytes).await;
     }
 
     /// Opens a `MULTI` and reserves memory for its commands, which the caller adds next.
@@ -226,8 +231,8 @@ impl Pipeline {
         }
         let is_message = |slot: &ReplySlot| matches!(slot, ReplySlot::Message(..));
         if self.slots[first_slot..].iter().any(is_message) {
-            // A message may announce the transaction's writes, so publish it only if none was
-            // rejected.
+            // A `PUBLISH` may announce the transaction's writes, so run the writes first and
+            // publish only if none was rejected.
             Box::pin(self.run()).await;
             let slots = &mut self.slots[first_slot..];
             if slots.iter().any(ReplySlot::is_rejected) {
@@ -249,7 +254,8 @@ impl Pipeline {
             .push(ReplySlot::Message(Arc::clone(caller), arguments));
     }
 
-    /// Runs the tasks on the watched hash tag. The error is the reply to `EXEC`.
+    /// Runs the tasks on the watched hash tag. On failure, returns the reply to `EXEC` as the
+    /// error.
     async fn run_watched(
         &mut self,
         caller: &Arc<ClientContext>,
@@ -304,15 +310,15 @@ impl Pipeline {
             && parts.len() > 1
             && common_hash_tag(command.keys(arguments)).is_none();
         for (index, (key, part)) in parts.enumerate() {
-            if index > 0 && !caller.admit() {
+            if index > 0 && !caller.try_charge_request() {
                 if may_split {
                     self.run().await;
                 }
                 caller.wait_for_quota().await;
             }
-            self.bytes += part.padding_bytes(caller.bytes_max());
+            self.bytes += part.padding_bytes(caller.value_bytes_max());
             let part = part.in_transaction(self.multi.is_some());
-            let step = TransactionStep::SingleKey(key.clone(), part.with_seed(random()));
+            let step = TransactionStep::SingleKey(key.clone(), part.with_seed(random_u64()));
             let hash_tag = key.slice_ref(hash_tag_of(key));
             self.add_task(caller, hash_tag, (slot, index), step).await;
         }
@@ -328,7 +334,7 @@ impl Pipeline {
     ) -> Result<(), Error> {
         let keys = command.keys(arguments);
         let Some(hash_tag) = common_hash_tag(keys.iter().copied()) else {
-            if let Err(error) = across_hash_tags::check(command) {
+            if let Err(error) = across_hash_tags::check_supported(command) {
                 self.reject_hash_tags(caller, &keys, &error).await;
                 return Err(error);
             }
@@ -457,7 +463,7 @@ impl Pipeline {
             step,
         });
         waiting.tasks += 1;
-        self.yield_budget.spend(bytes).await;
+        self.yield_budget.record_work(bytes).await;
     }
 
     /// Runs all pending tasks and fills in their reply slots.
@@ -484,7 +490,7 @@ impl Pipeline {
             }
             for task in &tasks {
                 if let TransactionStep::SingleKey(_, command) = &task.step {
-                    padding_bytes += command.padding_bytes(caller.bytes_max());
+                    padding_bytes += command.padding_bytes(caller.value_bytes_max());
                 }
             }
             let mut entering = std::pin::pin!(caller.acquire_store_before(deadline));
@@ -515,7 +521,7 @@ impl Pipeline {
                     fill_slots(&mut self.slots, replies);
                 }
             }
-            self.yield_budget.spend(COMMAND_BYTES).await;
+            self.yield_budget.record_work(COMMAND_BYTES).await;
         }
         while let Some(replies) = running.next().await {
             fill_slots(&mut self.slots, replies);
@@ -554,7 +560,7 @@ impl Pipeline {
                 stats.count_reply(name, &reply);
             }
             replies.push(reply);
-            self.yield_budget.spend(Reply::BYTES).await;
+            self.yield_budget.record_work(Reply::BYTES).await;
         }
         (replies, self.memory)
     }
@@ -633,7 +639,7 @@ async fn run_hash_tag(
     positions.into_iter().zip(replies).collect()
 }
 
-/// Runs optimistic transactions without a watch. Returns one reply per step.
+/// Runs optimistic transactions without a watch. Returns one reply per [`TransactionStep`].
 async fn run_transactions(
     executor: &Arc<Executor>,
     hash_tag: Option<Bytes>,

@@ -11,11 +11,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_crdt::redis;
 use quorate_protocol::{Condition, KeyWrite, Rejection, Response, WRITE_KEYS_MAX};
-use quorate_redis::{Budget, Command, Error, KeyCommand, Reply, ValueBuffer, hash_tag_of, shown};
+use quorate_redis::{
+    Budget, Command, Error, KeyCommand, Reply, ValueBuffer, argument_excerpt, hash_tag_of,
+};
 
 use crate::redis::budget::{MemoryBudget, PaddingBudget, YieldBudget};
 use crate::redis::store::caller::ClientContext;
-use crate::redis::store::client::random;
+use crate::redis::store::client::random_u64;
 use crate::redis::store::encoding::{EXISTS, RequestSize};
 use crate::redis::store::errors::{
     error_from_response, is_too_large, transaction_rejected_as_too_large, transaction_too_large,
@@ -27,7 +29,8 @@ pub(super) const SECOND_HASH_TAG: &str = "script keys must share one hash tag";
 /// The maximum number of keys that are prefetched concurrently.
 pub(super) const AHEAD_MAX: usize = 16;
 
-/// A commit with at most this many bytes of padding bypasses the connection's `padding_gate`.
+/// A commit that creates at most this many bytes of padding (such as the zeros of `SETRANGE`)
+/// bypasses the connection's `padding_gate`.
 const PADDING_FREE_BYTES: usize = 4 << 10;
 
 /// The hint in errors about keys with different hash tags.
@@ -38,9 +41,9 @@ pub(super) struct ReadSet<'a> {
     caller: &'a Arc<ClientContext>,
     /// The memory for the snapshots.
     memory: &'a MemoryBudget,
-    /// Snapshot growth in bytes.
+    /// How many bytes the snapshots have grown by since they were read.
     grown_bytes: usize,
-    /// `None` until the first key determines it.
+    /// The hash tag that all keys must share. `None` until the first key determines it.
     hash_tag: Option<Bytes>,
     /// The id of the reservation that the reads acquire, if any.
     reservation: Option<u32>,
@@ -61,7 +64,7 @@ pub(super) struct ReadSet<'a> {
     yield_budget: YieldBudget,
 }
 
-/// Execution is aborted, and its writes must be discarded. A script cannot catch this.
+/// An error that aborts execution, whose writes must then be discarded. A script cannot catch it.
 pub(super) struct AbortError(pub(super) Error);
 
 /// The outcome of committing the changes.
@@ -74,8 +77,8 @@ pub(super) enum CommitOutcome {
 }
 
 impl<'a> ReadSet<'a> {
-    /// If `takes_reservation` is set, other clients of the hash tag are blocked from the first read
-    /// until the commit.
+    /// Creates an empty read set. If `takes_reservation` is set, other clients of the hash tag are
+    /// blocked from the first read until the commit.
     pub(super) fn new(
         caller: &'a Arc<ClientContext>,
         memory: &'a MemoryBudget,
@@ -87,7 +90,7 @@ impl<'a> ReadSet<'a> {
             memory,
             grown_bytes: 0,
             hash_tag,
-            reservation: (takes_reservation && caller.allows_writes()).then(|| random() as u32),
+            reservation: (takes_reservation && caller.allows_writes()).then(|| random_u64() as u32),
             read: BTreeMap::new(),
             used: BTreeSet::new(),
             first_of_transaction: None,
@@ -95,7 +98,7 @@ impl<'a> ReadSet<'a> {
             writes: Vec::new(),
             size: RequestSize::default(),
             padding: PaddingBudget::default(),
-            budget: Budget::for_values(caller.bytes_max()),
+            budget: Budget::for_values(caller.value_bytes_max()),
             yield_budget: YieldBudget::default(),
         }
     }
@@ -141,7 +144,7 @@ impl<'a> ReadSet<'a> {
         key: &Bytes,
         condition: KeyCommand,
     ) -> Result<(), AbortError> {
-        let added = self.size.add(&condition, self.caller.bytes_max());
+        let added = self.size.add(&condition, self.caller.value_bytes_max());
         added.map_err(|_| AbortError(transaction_too_large()))?;
         self.writes.push((key.clone(), condition));
         Ok(())
@@ -205,7 +208,9 @@ impl<'a> ReadSet<'a> {
                     .get_or_insert_with(|| (*key).clone())
                     != *key;
             }
-            self.yield_budget.spend(chunk.len() * Reply::BYTES).await;
+            self.yield_budget
+                .record_work(chunk.len() * Reply::BYTES)
+                .await;
         }
         Ok(())
     }
@@ -220,8 +225,8 @@ impl<'a> ReadSet<'a> {
                 let message = format!(
                     "{SECOND_HASH_TAG}: '{}' does not have the hash tag '{}'; no changes were \
                      applied; {USE_ONE_HASH_TAG}",
-                    shown(key),
-                    shown(hash_tag)
+                    argument_excerpt(key),
+                    argument_excerpt(hash_tag)
                 );
                 return Err(Error::Unsupported(message.into()));
             }
@@ -249,12 +254,12 @@ impl<'a> ReadSet<'a> {
         arguments: &[Bytes],
     ) -> Result<Reply, AbortError> {
         self.use_keys(&command.keys(arguments)).await?;
-        let mut budget = Budget::for_values(self.caller.bytes_max());
+        let mut budget = Budget::for_values(self.caller.value_bytes_max());
         let parts = command.split_by_key(arguments);
         let replies = parts
-            .map(|(key, part)| self.apply(key, part.with_seed(random()), &mut budget))
+            .map(|(key, part)| self.apply(key, part.with_seed(random_u64()), &mut budget))
             .collect::<Result<_, _>>()?;
-        self.yield_budget.spend(budget.steps_spent()).await;
+        self.yield_budget.record_work(budget.steps_spent()).await;
         Ok(command.join(replies))
     }
 
@@ -265,9 +270,9 @@ impl<'a> ReadSet<'a> {
         command: KeyCommand,
     ) -> Result<Reply, AbortError> {
         self.use_keys(&[key]).await?;
-        let mut budget = Budget::for_values(self.caller.bytes_max());
+        let mut budget = Budget::for_values(self.caller.value_bytes_max());
         let reply = self.apply(key, command, &mut budget);
-        self.yield_budget.spend(budget.steps_spent()).await;
+        self.yield_budget.record_work(budget.steps_spent()).await;
         reply
     }
 
@@ -279,7 +284,7 @@ impl<'a> ReadSet<'a> {
         command: KeyCommand,
         read_budget: &mut Budget,
     ) -> Result<Reply, AbortError> {
-        let bytes_max = self.caller.bytes_max();
+        let bytes_max = self.caller.value_bytes_max();
         let Some(Ok(Snapshot { buffer, .. })) = self.read.get_mut(key) else {
             unreachable!("the key was read");
         };
@@ -321,7 +326,7 @@ impl<'a> ReadSet<'a> {
     ) -> Result<Reply, AbortError> {
         let keys = command.keys(arguments);
         self.use_keys(&keys).await?;
-        let (reply, writes) = self.combine(command, arguments, &keys).await?;
+        let (reply, writes) = self.evaluate_multi_key(command, arguments, &keys).await?;
         for (index, write) in writes {
             if let Reply::Error(error) = self.run(keys[index], write).await? {
                 return Err(AbortError(error));
@@ -331,7 +336,7 @@ impl<'a> ReadSet<'a> {
     }
 
     /// Computes the reply and the writes of a multi-key command. Its keys must already be read.
-    pub(super) async fn combine(
+    pub(super) async fn evaluate_multi_key(
         &mut self,
         command: &'static Command,
         arguments: &[Bytes],
@@ -341,9 +346,9 @@ impl<'a> ReadSet<'a> {
             .iter()
             .map(|key| Ok(&self.snapshot(key)?.buffer))
             .collect::<Result<_, AbortError>>()?;
-        let mut budget = Budget::for_values(self.caller.bytes_max());
-        let outcome = command.run_together(&buffers, arguments, &mut budget);
-        self.yield_budget.spend(budget.steps_spent()).await;
+        let mut budget = Budget::for_values(self.caller.value_bytes_max());
+        let outcome = command.run_multi_key(&buffers, arguments, &mut budget);
+        self.yield_budget.record_work(budget.steps_spent()).await;
         Ok(outcome)
     }
 

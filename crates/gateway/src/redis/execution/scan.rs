@@ -24,7 +24,8 @@ use crate::shared::backend::parse_layout;
 
 /// The cursor width in bits. Some clients parse cursors as floating-point numbers.
 const BITS: u32 = 52;
-/// The page size. Pattern matching gets the work budget of one request per page.
+/// The number of keys listed per page. Pattern matching gets the work budget of one request per
+/// page.
 const PAGE_KEYS: u32 = 1_000;
 /// The maximum number of partitions that one `SCAN` call lists.
 const PARTITIONS_MAX: usize = 32;

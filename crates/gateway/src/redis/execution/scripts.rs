@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use quorate_redis::{
-    Arguments, Command, Error, ExecutionMode, FrontendCommand, Reply, number, shown,
+    Arguments, Command, Error, ExecutionMode, FrontendCommand, Reply, argument_excerpt, number,
 };
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
@@ -20,9 +20,10 @@ const CACHED_MAX: usize = 10_000;
 /// The maximum total size of a credential's cached scripts, in bytes.
 const CACHED_BYTES_MAX: usize = 8 << 20;
 
-/// The scripts of a frontend.
+/// A frontend's script caches and the process pool that runs the scripts.
 pub(crate) struct ScriptEngine {
-    /// Keyed by credential name. Only valid credentials get an entry, which bounds the map.
+    /// The script caches, keyed by credential name. Only valid credentials get an entry, which
+    /// bounds the map.
     caches: Mutex<HashMap<Option<Arc<str>>, ScriptCache>>,
     /// The child processes in which scripts run.
     pub(super) pool: Pool,
@@ -59,7 +60,7 @@ pub(crate) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
 }
 
 /// Returns the identity by which this caller's scripts are isolated in child processes.
-pub(super) fn owner_of(caller: &ClientContext) -> Owner {
+pub(super) fn script_owner(caller: &ClientContext) -> Owner {
     Owner {
         credential: caller.credential.clone(),
         bucket: caller.bucket().into(),
@@ -136,12 +137,12 @@ impl ScriptEngine {
     }
 
     fn find(&self, caller: &ClientContext, digest: &[u8]) -> Option<Script> {
-        let digest = shown(digest).to_ascii_lowercase();
+        let digest = argument_excerpt(digest).to_ascii_lowercase();
         self.with_cache(caller, |cache| cache.by_digest.get(&digest).cloned())
     }
 
     /// Parses `EVAL`, `EVALSHA`, or one of their read-only variants.
-    pub(crate) fn script_call(
+    pub(crate) fn parse_script_call(
         &self,
         caller: &ClientContext,
         command: &Command,
@@ -178,7 +179,7 @@ impl ScriptEngine {
     }
 
     /// `SCRIPT`, scoped to the caller's credential.
-    pub(crate) async fn script(
+    pub(crate) async fn run_script_command(
         &self,
         caller: &ClientContext,
         mut arguments: Arguments<'_>,
@@ -188,7 +189,7 @@ impl ScriptEngine {
         match (&subcommand[..], arguments.rest()) {
             ("load", [text]) => {
                 let script = parse_script(text)?;
-                let owner = owner_of(caller);
+                let owner = script_owner(caller);
                 let compiling = async { self.pool.runner(&owner).await?.compile(&script).await };
                 let compiled = tokio::time::timeout(TIMEOUT, compiling)
                     .await

@@ -15,16 +15,16 @@ use quorate_script::{Failure, Host, Pool, Runner};
 use tokio::time::{Instant, timeout_at};
 
 use super::read_set::{AbortError, ReadSet, SECOND_HASH_TAG};
-use super::scripts::{ScriptCall, deadline_exceeded, error_from_script_failure, owner_of};
+use super::scripts::{ScriptCall, deadline_exceeded, error_from_script_failure, script_owner};
 use super::watch::detect_changes;
 use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::watched::Watch;
 
-/// After this time, a batch starts no further transaction, and a transaction releases its child
-/// process between steps. This keeps a batch within its reservation, and lets other credentials use
-/// the child processes.
+/// The time slice of a transaction batch. After this time, the batch starts no further transaction,
+/// and a running transaction releases its script child process between commands. This lets the
+/// batch finish before its reservation expires, and lets other credentials use the child processes.
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
 /// The part of a command that applies to one hash tag. It has one reply.
@@ -41,14 +41,14 @@ pub(super) struct OptimisticTransaction {
     pub(super) caller: Arc<ClientContext>,
     /// The memory budget of the pipeline that receives the replies.
     pub(super) memory: MemoryBudget,
-    /// No step begins after this time.
+    /// None of the transaction's commands starts after this time.
     pub(super) deadline: Instant,
     /// The transaction runs only if these keys are unchanged.
     pub(super) watch: Option<Arc<Watch>>,
     pub(super) steps: Vec<TransactionStep>,
 }
 
-/// The replies of a transaction, one for each step. `None` if a watched key has changed.
+/// The replies of a transaction, one per [`TransactionStep`]. `None` if a watched key has changed.
 pub(super) type TransactionReplies = Option<Vec<Reply>>;
 
 /// The reason why a transaction failed as a whole.
@@ -107,7 +107,7 @@ impl OptimisticTransaction {
     }
 
     /// Releases the memory of discarded replies.
-    pub(super) fn release(&self, replies: &[Reply]) {
+    pub(super) fn release_replies(&self, replies: &[Reply]) {
         self.memory
             .release(replies.iter().map(extra_reply_bytes).sum());
     }
@@ -148,10 +148,10 @@ impl OptimisticTransaction {
                     let taken = self.memory.take(extra_reply_bytes(&reply));
                     taken.map(|()| reply).map_err(TransactionError::Aborted)
                 });
-            replies.push(reply.inspect_err(|_| self.release(&replies))?);
+            replies.push(reply.inspect_err(|_| self.release_replies(&replies))?);
         }
         let checked = read_set.check_sizes_after(writes_before);
-        checked.inspect_err(|_| self.release(&replies))?;
+        checked.inspect_err(|_| self.release_replies(&replies))?;
         if let Some(watch) = &self.caller.watch {
             detect_changes(watch, read_set);
         }
@@ -199,7 +199,7 @@ impl OptimisticTransaction {
         let runner = match runner {
             Some(runner) => runner,
             None => {
-                let owner = owner_of(&self.caller);
+                let owner = script_owner(&self.caller);
                 let new = timeout_at(self.deadline, pool.runner(&owner))
                     .await
                     .map_err(|_| TransactionError::Failed(deadline_exceeded()))?;
@@ -221,7 +221,8 @@ impl OptimisticTransaction {
                 Some(error) => Err(TransactionError::Failed(error)),
                 None => Ok(reply),
             },
-            // As in Redis, the rest of a `MULTI` runs.
+            // As in Redis, a script that does not compile fails alone, and the rest of its `MULTI`
+            // runs.
             (Err(failure @ Failure::DoesNotCompile(_)), _)
                 if read_set.write_count() == writes_before =>
             {
@@ -233,7 +234,7 @@ impl OptimisticTransaction {
 }
 
 /// `TIME`: returns the Unix time as seconds and microseconds.
-pub(crate) fn time() -> Reply {
+pub(crate) fn time_reply() -> Reply {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -268,7 +269,7 @@ struct ScriptHost<'a, 'c> {
 impl Host for ScriptHost<'_, '_> {
     fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
         Box::pin(async move {
-            match self.check(&argv) {
+            match self.check_command(&argv) {
                 Ok(command) => match self.run(command, &argv[1..]).await {
                     Ok(reply) => reply,
                     Err(AbortError(error)) => Reply::Error(self.stop.insert(error).clone()),
@@ -292,11 +293,11 @@ impl Host for ScriptHost<'_, '_> {
 
 impl ScriptHost<'_, '_> {
     /// Checks that the script may call this command.
-    fn check(&self, argv: &[Bytes]) -> Result<&'static Command, Error> {
+    fn check_command(&self, argv: &[Bytes]) -> Result<&'static Command, Error> {
         if let Some(error) = &self.stop {
             return Err(error.clone());
         }
-        let command = Command::of(argv)?;
+        let command = Command::from_argv(argv)?;
         if matches!(command.run, ExecutionMode::Frontend(kind) if kind != FrontendCommand::Time)
             || matches!(command.run, ExecutionMode::Keyless(_))
         {
@@ -329,7 +330,7 @@ impl ScriptHost<'_, '_> {
                 self.read_set.run_each(command, arguments).await
             }
             ExecutionMode::MultiKey(..) => self.read_set.run_multi_key(command, arguments).await,
-            ExecutionMode::Frontend(_) | ExecutionMode::Keyless(_) => Ok(time()),
+            ExecutionMode::Frontend(_) | ExecutionMode::Keyless(_) => Ok(time_reply()),
         }
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::{KeyResponse, Rejection, Response, WRITE_KEYS_MAX};
-use quorate_redis::{ChangeSet, Error, KeyCommand, Reply, hash_tag_of, shown};
+use quorate_redis::{ChangeSet, Error, KeyCommand, Reply, argument_excerpt, hash_tag_of};
 
 use super::read_set::{AHEAD_MAX, AbortError, ReadSet, USE_ONE_HASH_TAG};
 use crate::redis::budget::MemoryBudget;
@@ -52,7 +52,8 @@ async fn read_vectors(
         Response::Keys(responses) => responses.into_iter().map(extract_vector).collect(),
         // The bucket does not exist until the first write.
         Response::Rejected(Rejection::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
-        // This gateway has a read-only certificate. The contexts alone protect its reads.
+        // This gateway has a read-only certificate and cannot fetch version vectors. Comparing
+        // causal contexts is enough to protect its reads.
         Response::Rejected(Rejection::PermissionDenied(_)) => Ok(Vec::new()),
         other => Err(error_from_response(other, false)),
     }
@@ -119,8 +120,8 @@ pub(crate) async fn watch_keys(
         let message = format!(
             "WATCH keys must share one hash tag and database: '{}' is not colocated with '{}'; \
              {USE_ONE_HASH_TAG}",
-            shown(key),
-            shown(&watch.hash_tag)
+            argument_excerpt(key),
+            argument_excerpt(&watch.hash_tag)
         );
         return Err(Error::Unsupported(message.into()));
     }

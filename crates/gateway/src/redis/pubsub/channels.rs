@@ -24,7 +24,7 @@ use super::keyspace::keyspace_channel_database;
 use super::tenants::{SubscriberCounts, TenantRegistry};
 use crate::redis::budget::{YieldBudget, command_bytes};
 use crate::redis::store::caller::ClientContext;
-use crate::redis::store::client::random;
+use crate::redis::store::client::random_u64;
 use crate::redis::store::databases::bucket_name;
 use crate::redis::store::errors::error_from_rejection;
 use crate::shared::limits::Limits;
@@ -33,21 +33,26 @@ use crate::shared::resource_pool::QuotaKey;
 
 /// The maximum channel name length in bytes, enough for the keyspace channel of the longest key.
 const NAME_BYTES_MAX: usize = 2 << 10;
-/// How long a command waits for the feed or for a watch. An unresponsive node delays them by 4 s.
+/// How long a command waits for the message feed or a watch to start. An unresponsive node delays
+/// the start by 4 s.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The feed outlives the last subscription by this time, because Celery subscribes for each task.
+/// How long the message feed keeps running after the last subscription ends, because Celery
+/// subscribes anew for each task.
 const LINGER_TIME: Duration = Duration::from_secs(60);
 /// How long `PUBSUB` waits for other frontends. A stopped frontend remains registered for 3 s.
 const COUNTS_TIME: Duration = Duration::from_secs(2);
-/// The maximum sizes of a `PUBSUB` query and of one frontend's response, in bytes. Both compete
-/// with messages for buffer space.
+/// The maximum size of a `PUBSUB` query, which competes with messages for buffer space.
 const QUERY_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of one frontend's response to a `PUBSUB` query. Responses compete with messages
+/// for buffer space.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of concurrent `PUBSUB` commands per frontend, and of responses in flight per
-/// database. One credential can run half of these commands.
+/// The maximum number of concurrent `PUBSUB` commands per frontend. One credential can run half of
+/// them.
 const QUERIES_MAX: usize = 32;
+/// The maximum number of `PUBSUB` responses in flight per database.
 const RESPONSES_MAX: usize = 64;
-/// A frontend sends this instead of its counts if they exceed its budget.
+/// The marker that a frontend sends in response to a `PUBSUB` query if its subscriber counts exceed
+/// its budget.
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 
 /// The channels of a frontend.
@@ -55,16 +60,16 @@ pub(crate) struct ChannelRegistry {
     cluster: Arc<ClusterClient>,
     pub(super) watches: Arc<WatchRegistry>,
     pub(super) accounts: WatchUsageTracker,
-    /// Lock order: this lock comes before that of a subscriber's queue.
+    /// The subscriptions and pending queries. Lock order: lock this before any subscriber's queue.
     table: Mutex<ChannelTable>,
     query_permits: Semaphore,
-    /// Limits the time spent serving queries.
+    /// Limits the time spent answering `PUBSUB` queries.
     response_throttle: Throttle,
 }
 
 pub(super) struct ChannelTable {
     pub(super) tenants: TenantRegistry,
-    /// The feed, and when it was last needed.
+    /// The feed that polls all nodes for published messages, and when it was last needed.
     feed: Option<(Arc<Feed>, Instant)>,
     /// The response channels of this frontend's pending queries, by query id.
     queries: HashMap<u64, mpsc::UnboundedSender<SubscriberCounts>>,
@@ -99,8 +104,8 @@ impl ChannelRegistry {
         }
     }
 
-    /// Starts the feed if necessary, and waits until it has its starting position. Returns the
-    /// reachable nodes.
+    /// Starts the message feed if necessary, and waits until it has its starting position. Returns
+    /// the reachable nodes.
     pub(super) async fn ensure_feed(self: &Arc<Self>) -> Result<Vec<NodeId>, Error> {
         let feed = {
             let running = &mut self.table().feed;
@@ -109,7 +114,9 @@ impl ChannelRegistry {
                 .map_or_else(|| self.start_feed(), |(feed, _)| feed);
             Arc::clone(&running.insert((feed, Instant::now())).0)
         };
-        let is_positioned = timeout(WAIT_TIMEOUT, feed.positioned()).await.is_ok();
+        let is_positioned = timeout(WAIT_TIMEOUT, feed.wait_until_positioned())
+            .await
+            .is_ok();
         let nodes = feed.reachable();
         if !is_positioned || nodes.is_empty() {
             return Err(no_reachable_node());
@@ -131,7 +138,7 @@ impl ChannelRegistry {
         quota_key: &QuotaKey,
         has_messages: Arc<Notify>,
     ) -> JoinHandle<()> {
-        tokio::spawn(deliver(
+        tokio::spawn(deliver_tenant_messages(
             Arc::downgrade(self),
             quota_key.clone(),
             has_messages,
@@ -157,11 +164,11 @@ async fn answer_query(
     filter: SubscriptionFilter,
 ) {
     let mut budget = Budget::new(COUNTS_BYTES_MAX);
-    channels.response_throttle.admit(0).await;
+    channels.response_throttle.acquire_time_slice(0).await;
     let counts = channels
         .table()
         .tenants
-        .count(database, &filter, &mut budget);
+        .count_subscribers(database, &filter, &mut budget);
     channels.response_throttle.charge(budget.steps_spent());
     let counts = counts.unwrap_or_else(|_| vec![TOO_MANY]);
     let append = NotifyAction::Append(bucket_name(database), Notification::Counts { id, counts });
@@ -208,7 +215,7 @@ async fn forward_feed_events(
                         }
                         Notification::Query { .. } | Notification::Changed(_) => {}
                     }
-                    yield_budget.spend(steps).await;
+                    yield_budget.record_work(steps).await;
                 }
             }
             Ok(FeedEvent::Gap(bucket)) => {
@@ -237,13 +244,17 @@ async fn forward_feed_events(
 }
 
 /// The per-tenant task that delivers queued messages to the tenant's subscribers.
-async fn deliver(channels: Weak<ChannelRegistry>, quota_key: QuotaKey, has_messages: Arc<Notify>) {
+async fn deliver_tenant_messages(
+    channels: Weak<ChannelRegistry>,
+    quota_key: QuotaKey,
+    has_messages: Arc<Notify>,
+) {
     let deliver_next = || channels.upgrade()?.table().tenants.deliver_next(&quota_key);
     loop {
         has_messages.notified().await;
         let mut yield_budget = YieldBudget::default();
         while let Some(steps) = deliver_next() {
-            yield_budget.spend(steps).await;
+            yield_budget.record_work(steps).await;
         }
     }
 }
@@ -266,20 +277,21 @@ impl ChannelRegistry {
             other_caller.database = database;
             other_caller.check_writes()?;
         }
-        // Count first, because a receiver may unsubscribe as soon as it has the message.
+        // Count the receivers before publishing, because a receiver may unsubscribe as soon as it
+        // has the message.
         let throttle = self.accounts.account_for(&caller.backend).throttle;
         let mut receivers = 0;
-        let tenants = self.table().tenants.candidates(database, &channel);
+        let tenants = self.table().tenants.candidate_tenants(database, &channel);
         for quota_key in tenants {
-            throttle.admit(0).await;
+            throttle.acquire_time_slice(0).await;
             let (count, steps) = self
                 .table()
                 .tenants
-                .receivers(&quota_key, database, &channel);
+                .count_receivers(&quota_key, database, &channel);
             throttle.charge(steps);
             receivers += count;
         }
-        yield_budget.spend(payload.len()).await;
+        yield_budget.record_work(payload.len()).await;
         let payload = Bytes::copy_from_slice(payload);
         let bucket = bucket_name(database);
         let message = Notification::Message { channel, payload };
@@ -295,7 +307,7 @@ impl ChannelRegistry {
         }
     }
 
-    /// `PUBSUB`. Reveals only names that belong to databases the caller may read.
+    /// `PUBSUB`. Reveals only channels and patterns that belong to databases the caller may read.
     pub(crate) async fn pubsub(
         self: &Arc<Self>,
         caller: &ClientContext,
@@ -334,8 +346,9 @@ impl ChannelRegistry {
         })
     }
 
-    /// Queries each database that may contain the names, and sums the counts. Queries and responses
-    /// are sent with their database's messages, so the same roles protect them.
+    /// Queries each database that may contain the requested channels, and sums the subscriber
+    /// counts. Queries and responses are sent with their database's messages, so the same roles
+    /// protect them.
     async fn query_databases(
         self: &Arc<Self>,
         caller: &ClientContext,
@@ -356,7 +369,7 @@ impl ChannelRegistry {
         }
         queries.retain(|(database, _)| caller.backend.allows_reads(&bucket_name(*database)));
         let throttle = self.accounts.account_for(&caller.backend).throttle;
-        let _own_permit = throttle.request().await;
+        let _own_permit = throttle.acquire_request_permit().await;
         let _permit = self.query_permits.acquire().await;
         let requests: Vec<_> = queries
             .iter()
@@ -380,7 +393,7 @@ impl ChannelRegistry {
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut sums = BTreeMap::new();
         for node in self.ensure_feed().await? {
-            let id = random();
+            let id = random_u64();
             let filter = filter.clone();
             let (sender, mut responses) = mpsc::unbounded_channel();
             self.table().queries.retain(|_, sender| !sender.is_closed());

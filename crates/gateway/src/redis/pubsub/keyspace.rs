@@ -7,7 +7,7 @@ use crate::redis::store::encoding::to_store_key;
 
 const KEYSPACE: &[u8] = b"__keyspace@";
 const KEYEVENT: &[u8] = b"__keyevent";
-/// The common prefix of both. Ordinary channels may also start with it.
+/// The common prefix of [`KEYSPACE`] and [`KEYEVENT`]. Ordinary channels may also start with it.
 const COMMON: &[u8] = b"__key";
 
 /// Returns the prefix of a database's keyspace notification channels.
@@ -22,7 +22,7 @@ pub(super) fn keyspace_channel_database(channel: &[u8]) -> Option<u16> {
 }
 
 /// Parses a keyspace notification channel or pattern into its databases and the keys to watch.
-/// Returns `None` for ordinary names.
+/// Returns `None` for ordinary channels and patterns.
 ///
 /// # Errors
 /// If the name refers to notifications that Quorate never sends.

@@ -24,7 +24,8 @@ use crate::shared::resource_pool::{ClientAddress, ResourcePermit};
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// The message memory that is guaranteed to every subscriber.
 const OWN_BYTES: usize = 64 << 10;
-/// A larger payload is charged once per tenant, because the tenant's subscribers share it.
+/// The largest payload that is charged to each subscriber. A larger one is charged once per tenant,
+/// because the tenant's subscribers share it.
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 
 /// A tenant's memory charge for one payload. Holds `None` if the tenant is over its limit.
@@ -59,10 +60,10 @@ pub(crate) struct Queue {
 pub(super) struct Subscription {
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) name: Bytes,
-    /// The database whose readers may see the name.
+    /// Clients that may read this database may see the channel or pattern in `PUBSUB`.
     pub(crate) database: u16,
     pub(crate) pattern: Option<Pattern>,
-    /// The tasks that report changes of keys.
+    /// The tasks that forward keyspace notifications to this subscription.
     pub(super) reporters: JoinSet<()>,
     pub(crate) _memory: ResourcePermit,
 }
@@ -78,7 +79,7 @@ impl Subscriber {
             client,
             readable: AtomicU16::new(0),
             queue: Mutex::default(),
-            memory: MemoryBudget::new(account.share(), OWN_BYTES),
+            memory: MemoryBudget::new(account.memory_permit(), OWN_BYTES),
             account,
             wakeup: Notify::new(),
             must_close: Notify::new(),
@@ -93,7 +94,7 @@ impl Subscriber {
     }
 
     /// Stops message delivery. Returns false if it was already stopped.
-    pub(super) fn mute(&self) -> bool {
+    pub(super) fn stop_delivery(&self) -> bool {
         self.readable.swap(0, Ordering::Relaxed) != 0
     }
 
@@ -125,7 +126,7 @@ impl Subscriber {
 
     /// Disconnects the subscriber, and counts this as a `SUBSCRIBE` rejected with the error `kind`.
     pub(crate) fn close(&self, kind: fn(Cow<'static, str>) -> Error, reason: &str) {
-        if self.mute() {
+        if self.stop_delivery() {
             let reason = format!("disconnected subscriber {}: {reason}", self.client);
             self.stats
                 .count_reply("subscribe", &Reply::Error(kind(reason.into())));
@@ -165,7 +166,7 @@ impl Subscription {
         queue.message_bytes += 4 * Reply::BYTES + channel.len() + payload.len();
         if payload.len() > SMALL_PAYLOAD_BYTES
             && let Some(share) = paid.get_or_init(|| {
-                let mut share = subscriber.account.share();
+                let mut share = subscriber.account.memory_permit();
                 share.grow(payload.len()).then(|| Arc::new(share))
             })
         {

@@ -29,25 +29,27 @@ use crate::shared::resource_pool::{ClientAddress, QuotaKey};
 
 /// The maximum number of subscriptions per connection.
 const NAMES_MAX: usize = 1 << 16;
-/// The memory charged per subscription, and per byte of a pattern.
+/// The memory charged per subscription.
 const NAME_BYTES: usize = 512;
+/// The memory charged per byte of a subscribed pattern.
 const PATTERN_FACTOR: usize = 80;
-/// The work budget charged for handling a name or an event, and for starting or stopping a watch.
+/// The CPU throttle units charged for handling one channel, pattern or keyspace event.
 const NAME_STEPS: usize = 1 << 10;
+/// The CPU throttle units charged for starting or stopping a watch.
 const WATCH_STEPS: usize = 8 << 10;
 
 /// A connection's subscriptions, which are cancelled on drop.
 pub(crate) struct Subscriptions {
     channels: Arc<ChannelRegistry>,
     pub(crate) subscriber: Arc<Subscriber>,
-    /// Distinct from the connection id, because subscriptions are removed asynchronously after
-    /// `RESET`.
+    /// The subscriber id. It differs from the connection id, because old subscriptions are removed
+    /// asynchronously after `RESET`.
     id: i64,
     /// The connection's keys in the frontend's subscription table, each with its number of watches.
     keys: BTreeMap<SubscriptionKey, usize>,
     /// The total number of watches.
     watches: usize,
-    /// The subscriptions that the current command is adding, by name.
+    /// The subscriptions that the current command is adding, by channel or pattern.
     pending: BTreeMap<Bytes, PendingSubscription>,
     readiness: ReadinessCheck,
     /// The tokens that are charged for the watches' reads. A later `AUTH` does not change them.
@@ -57,23 +59,24 @@ pub(crate) struct Subscriptions {
 /// A subscription that is not confirmed yet, and its watches with their databases.
 type PendingSubscription = (Subscription, Vec<(u16, Watch)>);
 
-/// Waits until the subscriber's throttle admits the work for one name and `watches` watches.
-async fn admit(subscriber: &Subscriber, watches: usize) {
+/// Waits until the subscriber's throttle admits the work for one channel or pattern and `watches`
+/// watches.
+async fn wait_for_throttle(subscriber: &Subscriber, watches: usize) {
     let steps = NAME_STEPS + watches * WATCH_STEPS;
-    subscriber.account.throttle.admit(steps).await;
+    subscriber.account.throttle.acquire_time_slice(steps).await;
 }
 
 /// Drops subscriptions that were never confirmed.
-async fn discard(pending: &mut BTreeMap<Bytes, PendingSubscription>) {
+async fn discard_pending_subscriptions(pending: &mut BTreeMap<Bytes, PendingSubscription>) {
     while let Some((_, (subscription, watches))) = pending.pop_first() {
-        admit(&subscription.subscriber, watches.len()).await;
+        wait_for_throttle(&subscription.subscriber, watches.len()).await;
     }
 }
 
 /// Skips the initial values of a new watch, until it is ready to report changes.
 async fn skip_initial_values(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
     loop {
-        admit(subscriber, 0).await;
+        wait_for_throttle(subscriber, 0).await;
         let event = timeout(WAIT_TIMEOUT, watch.next())
             .await
             .map_err(|_| Error::Loading("timed out initializing keyspace notifications".into()))?
@@ -99,7 +102,7 @@ async fn forward_keyspace_events(
             Ok(Event::Ready) => continue,
             Err(error) => return subscriber.close(Error::TooLarge, &error.to_string()),
         };
-        admit(&subscriber, 0).await;
+        wait_for_throttle(&subscriber, 0).await;
         let channel = Bytes::from(
             [
                 keyspace_channel_prefix(database),
@@ -153,7 +156,7 @@ impl Subscriptions {
         } else if self
             .watch_tokens
             .values()
-            .any(|backend| backend.denied().is_some())
+            .any(|backend| backend.token_error().is_some())
         {
             let reason = "access token used to subscribe is no longer valid";
             self.subscriber.close(Error::NoAuth, reason);
@@ -168,7 +171,7 @@ impl Subscriptions {
         self.keys.is_empty()
     }
 
-    fn confirm(&self, command: &'static str, name: Reply) {
+    fn send_confirmation(&self, command: &'static str, name: Reply) {
         let elements = vec![Reply::bulk(command), name, Reply::count(self.keys.len())];
         self.subscriber.push(elements, 0);
     }
@@ -189,14 +192,14 @@ impl Subscriptions {
             caller.check_reads()?;
         }
         let is_pattern = command == "psubscribe";
-        if let Err(error) = self.prepare(caller, names, is_pattern).await {
-            discard(&mut self.pending).await;
+        if let Err(error) = self.prepare_subscriptions(caller, names, is_pattern).await {
+            discard_pending_subscriptions(&mut self.pending).await;
             return Err(error);
         }
         for name in names {
             let pending = self.pending.remove(name);
             let count = pending.as_ref().map_or(0, |(_, watches)| watches.len());
-            admit(&self.subscriber, count).await;
+            wait_for_throttle(&self.subscriber, count).await;
             // Delivery needs this lock, so no message can overtake the confirmation.
             let mut table = self.channels.table();
             if let Some((mut subscription, watches)) = pending {
@@ -215,13 +218,14 @@ impl Subscriptions {
                     self.channels.spawn_delivery(quota_key, has_messages)
                 });
             }
-            self.confirm(command, Reply::Bulk(name.clone()));
+            self.send_confirmation(command, Reply::Bulk(name.clone()));
         }
         Ok(())
     }
 
-    /// Adds the new names to `pending`. Validates and charges all of them before reading any key.
-    async fn prepare(
+    /// Adds the new channels or patterns to `pending`. Validates and charges all of them before
+    /// reading any key.
+    async fn prepare_subscriptions(
         &mut self,
         caller: &ClientContext,
         names: &[Bytes],
@@ -233,12 +237,15 @@ impl Subscriptions {
         for name in names {
             let name = parse_channel_name(name)?;
             let bytes = NAME_BYTES + name.len() * if is_pattern { PATTERN_FACTOR } else { 1 };
-            account.throttle.admit(NAME_STEPS + bytes).await;
+            account
+                .throttle
+                .acquire_time_slice(NAME_STEPS + bytes)
+                .await;
             let key = (is_pattern, name.clone(), self.id);
             if self.keys.contains_key(&key) || self.pending.contains_key(&name) {
                 continue;
             }
-            let mut memory = account.share();
+            let mut memory = account.memory_permit();
             if !memory.grow(bytes) {
                 let reason = "client subscription memory limit exceeded";
                 return Err(Error::OutOfMemory(reason.into()));
@@ -267,14 +274,14 @@ impl Subscriptions {
             }
         }
         for (target, names) in wanted {
-            self.watch(caller, target, &names).await?;
+            self.start_watches(caller, target, &names).await?;
         }
         self.channels.ensure_feed().await.map(drop)
     }
 
-    /// Starts the watches of pending names that have the same target. They start together so that
-    /// they can share their initial listings.
-    async fn watch(
+    /// Starts the watches of pending subscriptions that have the same key or prefix. They start
+    /// together so that they can share their initial listings.
+    async fn start_watches(
         &mut self,
         caller: &ClientContext,
         target: Target,
@@ -288,7 +295,7 @@ impl Subscriptions {
         let quotas = &caller.context.quotas;
         let budget = || subscriber.account.budget(&caller.backend, quotas);
         for (name, databases) in names {
-            admit(subscriber, databases.len()).await;
+            wait_for_throttle(subscriber, databases.len()).await;
             let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
             for database in databases {
                 let bucket = bucket_name(*database);
@@ -321,7 +328,7 @@ impl Subscriptions {
             names.extend(all.map(|((_, name, _), _)| name.clone()));
         }
         if names.is_empty() {
-            self.confirm(command, Reply::Nil);
+            self.send_confirmation(command, Reply::Nil);
         }
         for name in names {
             let key = (is_pattern, name, self.id);
@@ -329,8 +336,8 @@ impl Subscriptions {
             let watches = self.keys.remove(&key).unwrap_or(0);
             self.watches -= watches;
             unsubscribe(&self.channels, subscriber, &key);
-            self.confirm(command, Reply::Bulk(key.1));
-            admit(subscriber, watches).await;
+            self.send_confirmation(command, Reply::Bulk(key.1));
+            wait_for_throttle(subscriber, watches).await;
         }
     }
 }
@@ -358,7 +365,7 @@ impl Drop for ClosedSubscriptions {
 
 impl Drop for Subscriptions {
     fn drop(&mut self) {
-        self.subscriber.mute();
+        self.subscriber.stop_delivery();
         let mut pending = std::mem::take(&mut self.pending);
         let mut closed = ClosedSubscriptions {
             channels: Arc::clone(&self.channels),
@@ -366,10 +373,10 @@ impl Drop for Subscriptions {
             keys: std::mem::take(&mut self.keys),
         };
         let removing = async move {
-            discard(&mut pending).await;
+            discard_pending_subscriptions(&mut pending).await;
             while let Some((key, watches)) = closed.keys.pop_first() {
                 unsubscribe(&closed.channels, &closed.subscriber, &key);
-                admit(&closed.subscriber, watches).await;
+                wait_for_throttle(&closed.subscriber, watches).await;
             }
         };
         if let Ok(runtime) = Handle::try_current() {

@@ -24,13 +24,15 @@ use crate::shared::resource_pool::{QuotaKey, ResourcePermit, ResourcePool};
 pub(super) const TENANT_STEPS: usize = 1 << 19;
 /// The work budget charged for passing a message to one tenant or subscriber.
 const SEND_STEPS: usize = 4 * Budget::STEPS_PER_ITEM;
-/// The memory charged per message in addition to its channel and payload, and per queue entry.
+/// The memory charged per message, in addition to its channel and payload.
 const MESSAGE_BYTES: usize = 256;
+/// The memory charged per entry in a tenant's message queue.
 const PLACE_BYTES: usize = 16;
 
-/// Whether a subscription has a pattern, its name, and the id of its subscriber.
+/// Identifies a subscription: whether it is a pattern, the channel or pattern, and the subscriber
+/// id.
 pub(super) type SubscriptionKey = (bool, Bytes, i64);
-/// Sorts after all channels, and before all patterns.
+/// A key that sorts after all channel subscriptions, and before all pattern subscriptions.
 pub(super) const FIRST_PATTERN: SubscriptionKey = (true, Bytes::new(), 0);
 /// Channels or patterns, each with its number of subscribers.
 pub(super) type SubscriberCounts = Vec<(Bytes, u32)>;
@@ -46,7 +48,7 @@ pub(super) struct TenantRegistry {
 
 struct Tenant {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
-    /// A bit for each database that any of its subscribers may read, or could read before.
+    /// A bit for each database that any of the tenant's subscribers may read, or could read before.
     readable: u16,
     queue: VecDeque<Arc<Message>>,
     queue_bytes: usize,
@@ -97,8 +99,12 @@ impl Tenant {
         self.subscriptions.range(key(0)..=key(i64::MAX))
     }
 
-    /// Returns the subscriptions that match a message, and the budget steps spent on matching.
-    fn receivers(&self, database: u16, channel: &Bytes) -> (Vec<&Subscription>, usize) {
+    /// Returns the subscriptions that match a message, and the work budget spent on matching.
+    fn matching_subscriptions(
+        &self,
+        database: u16,
+        channel: &Bytes,
+    ) -> (Vec<&Subscription>, usize) {
         let mut budget = Budget::with_steps(TENANT_STEPS);
         let mut found = Vec::new();
         let mut steps = 0;
@@ -115,14 +121,14 @@ impl Tenant {
         (found, steps)
     }
 
-    /// Delivers the oldest queued message, and returns the budget steps spent.
+    /// Delivers the oldest queued message, and returns the work budget spent.
     fn deliver_next(&mut self) -> Option<usize> {
         let Some(message) = self.queue.pop_front() else {
             self.queue.shrink_to_fit();
             return None;
         };
         self.queue_bytes -= message.bytes;
-        let (receivers, steps) = self.receivers(message.database, &message.channel);
+        let (receivers, steps) = self.matching_subscriptions(message.database, &message.channel);
         let paid = PayloadPermit::new();
         for subscription in receivers {
             subscription.send(&message.channel, &message.payload, &paid);
@@ -158,7 +164,7 @@ impl TenantRegistry {
         self.all.get(quota_key)?.subscriptions.get(key)
     }
 
-    /// The subscriber of each subscription.
+    /// Returns the subscriber of each subscription.
     pub(super) fn subscribers(&self) -> impl Iterator<Item = &Subscriber> {
         self.all
             .values()
@@ -166,7 +172,7 @@ impl TenantRegistry {
             .map(|subscription| &*subscription.subscriber)
     }
 
-    /// Delivers a tenant's oldest message, and returns the budget steps spent.
+    /// Delivers a tenant's oldest message, and returns the work budget spent.
     pub(super) fn deliver_next(&mut self, quota_key: &QuotaKey) -> Option<usize> {
         self.all.get_mut(quota_key)?.deliver_next()
     }
@@ -222,7 +228,7 @@ impl TenantRegistry {
     }
 
     /// Returns the tenants that may have a subscription that matches a message.
-    pub(super) fn candidates(&self, database: u16, channel: &Bytes) -> BTreeSet<QuotaKey> {
+    pub(super) fn candidate_tenants(&self, database: u16, channel: &Bytes) -> BTreeSet<QuotaKey> {
         self.subscribed_tenants(Some(channel.clone()))
             .chain(self.subscribed_tenants(None))
             .filter(|quota_key| self.all[*quota_key].may_read(database))
@@ -230,8 +236,8 @@ impl TenantRegistry {
             .collect()
     }
 
-    /// Returns how many of a tenant's subscriptions match a message, and the budget steps spent.
-    pub(super) fn receivers(
+    /// Returns how many of a tenant's subscriptions match a message, and the work budget spent.
+    pub(super) fn count_receivers(
         &self,
         quota_key: &QuotaKey,
         database: u16,
@@ -240,13 +246,14 @@ impl TenantRegistry {
         let found = self
             .all
             .get(quota_key)
-            .map(|tenant| tenant.receivers(database, channel));
+            .map(|tenant| tenant.matching_subscriptions(database, channel));
         found.map_or((0, 0), |(receivers, steps)| (receivers.len(), steps))
     }
 
-    /// Adds a message to the queues of all candidate tenants. Returns the budget steps spent.
+    /// Adds a message to the queues of all tenants that may match it. Returns the work budget
+    /// spent.
     pub(super) fn enqueue(&mut self, database: u16, channel: Bytes, payload: Bytes) -> usize {
-        let recipients = self.candidates(database, &channel);
+        let recipients = self.candidate_tenants(database, &channel);
         // Ignore keyspace channels of other databases: a client with a certificate can append any
         // channel name to its own database's messages.
         if recipients.is_empty()
@@ -255,7 +262,7 @@ impl TenantRegistry {
             return SEND_STEPS;
         }
         let bytes = MESSAGE_BYTES + channel.len() + payload.len();
-        let mut memory = self.memory.share(None);
+        let mut memory = self.memory.permit_for_address(None);
         // A message larger than the whole pool is still accepted once all queues are empty.
         while !memory.grow(bytes + recipients.len() * PLACE_BYTES)
             && let Some(longest) = self
@@ -284,8 +291,8 @@ impl TenantRegistry {
     }
 
     /// Answers a `PUBSUB` query. All readers of the database can see the response, so it reveals
-    /// only names that belong to this database.
-    pub(super) fn count(
+    /// only channels and patterns that belong to this database.
+    pub(super) fn count_subscribers(
         &self,
         database: u16,
         filter: &SubscriptionFilter,

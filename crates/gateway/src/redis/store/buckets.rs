@@ -21,13 +21,13 @@ fn bucket_request(database: u16, action: BucketAction) -> Request {
 }
 
 impl Store {
-    fn is_created(&self) -> &AtomicBool {
+    fn created_flag(&self) -> &AtomicBool {
         &self.caller.context.databases.is_created[usize::from(self.caller.database)]
     }
 
-    /// Invalidates the cached flag, so that the next write checks again whether the bucket exists.
+    /// Forgets that the database's bucket exists, so that the next write checks again.
     pub(super) fn forget_bucket(&self) {
-        self.is_created().store(false, Ordering::Relaxed);
+        self.created_flag().store(false, Ordering::Relaxed);
     }
 
     async fn send_request(&self, action: BucketAction) -> Response {
@@ -87,9 +87,9 @@ impl Store {
 
     /// Creates the bucket for this database, unless it exists.
     pub(super) async fn create_bucket(&self) -> Result<(), Error> {
-        if !self.is_created().load(Ordering::Relaxed) {
+        if !self.created_flag().load(Ordering::Relaxed) {
             Box::pin(self.find_or_create_bucket()).await?;
-            self.is_created().store(true, Ordering::Relaxed);
+            self.created_flag().store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl Store {
             .map_err(|_| still_creating())?;
         // An earlier holder of the lock may have created the bucket. A lookup by each waiter in
         // turn would form a lock convoy.
-        if self.is_created().load(Ordering::Relaxed) {
+        if self.created_flag().load(Ordering::Relaxed) {
             return Ok(());
         }
         let deadline = Instant::now() + BUCKET_WAIT_MAX;
@@ -181,7 +181,7 @@ impl Store {
         let clears = databases.map(|database| bucket_request(database, BucketAction::Clear));
         clears
             .clone()
-            .try_for_each(|clear| self.caller.check(&clear))?;
+            .try_for_each(|clear| self.caller.check_request(&clear))?;
         let mut flushed = 0;
         for clear in clears {
             let error = match self.call(clear).await {

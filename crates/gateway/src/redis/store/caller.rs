@@ -27,8 +27,8 @@ pub(crate) struct ClientContext {
     /// Lets only one request per connection wait for a store permit, so that connections get
     /// permits in round-robin order.
     pub(super) gate: Arc<Mutex<()>>,
-    /// Serializes the commits of a connection's optimistic transactions that create
-    /// [padding](crate::redis::budget::PaddingBudget).
+    /// Serializes a connection's optimistic commits that create
+    /// [padding](crate::redis::budget::PaddingBudget), such as the zeros of a `SETRANGE`.
     pub(crate) padding_gate: Arc<Mutex<()>>,
 }
 
@@ -50,7 +50,7 @@ impl ClientContext {
     }
 
     /// Returns the value size limit, in bytes.
-    pub(crate) fn bytes_max(&self) -> usize {
+    pub(crate) fn value_bytes_max(&self) -> usize {
         self.context.limits.value_bytes_max
     }
 
@@ -62,7 +62,7 @@ impl ClientContext {
 
     /// Checks that the token allows changing the database.
     pub(crate) fn check_writes(&self) -> Result<(), Error> {
-        self.check(&self.placeholder_write())
+        self.check_request(&self.placeholder_write())
     }
 
     /// Whether the token would allow changing the database. A missing role is not logged.
@@ -75,13 +75,13 @@ impl ClientContext {
     }
 
     /// Checks that the token allows a request.
-    pub(crate) fn check(&self, request: &Request) -> Result<(), Error> {
+    pub(crate) fn check_request(&self, request: &Request) -> Result<(), Error> {
         let checked = self.backend.check_request(request);
         checked.map_err(|rejection| error_from_rejection(&rejection, false))
     }
 
     /// Charges one request to the credential's rate limit. Returns false if the request must wait.
-    pub(crate) fn admit(&self) -> bool {
+    pub(crate) fn try_charge_request(&self) -> bool {
         let credential = self.credential.as_ref();
         credential.is_none_or(|name| self.context.quotas.admit(name).is_ok())
     }

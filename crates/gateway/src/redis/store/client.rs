@@ -33,7 +33,7 @@ pub(super) fn now_ms() -> u64 {
 }
 
 /// Returns a random number that is not cryptographically secure.
-pub(crate) fn random() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     RandomState::new().hash_one(())
 }
 

@@ -25,12 +25,12 @@ use crate::redis::budget::{MemoryBudget, PaddingBudget, SMALL_REPLY_BYTES};
 pub(crate) struct KeyOperation {
     pub(crate) key: Bytes,
     pub(crate) command: KeyCommand,
-    /// Equal for all parts of the same command or transaction.
+    /// Identifies the command or `MULTI` transaction that this operation belongs to.
     pub(crate) unit: usize,
 }
 
 impl KeyOperation {
-    /// Creates an operation for a request that consists of a single unit.
+    /// Creates the operation for a request that contains only this command.
     pub(crate) fn single(key: &Bytes, command: KeyCommand) -> KeyOperation {
         KeyOperation {
             key: key.clone(),
@@ -42,21 +42,21 @@ impl KeyOperation {
 
 /// The outcome of a request.
 enum SendOutcome {
-    /// The replies to a non-empty prefix of the parts.
+    /// The replies to a non-empty prefix of the operations that were sent.
     Responded(Vec<Reply>),
     /// Nothing was applied, and smaller requests may succeed.
     MustSplit,
-    /// The parts are read-only, and the first replica did not serve them, so they are retried in
-    /// chunks. The function decides whether two adjacent parts belong to the same chunk.
+    /// The operations are read-only, and the first replica did not serve them, so they are retried
+    /// in chunks. The function decides whether two adjacent operations belong to the same chunk.
     MustSplitReads(fn(&KeyOperation, &KeyOperation) -> bool),
 }
 
-/// Whether these consecutive parts all belong to one transaction.
+/// Whether these consecutive operations all belong to one transaction.
 fn is_one_transaction(parts: &[KeyOperation]) -> bool {
     parts[0].command.is_in_transaction() && parts[0].unit == parts[parts.len() - 1].unit
 }
 
-/// Splits the parts near the middle, at a unit boundary if there is one.
+/// Splits the operations near the middle, between two commands or transactions if possible.
 fn split_in_half(parts: &[KeyOperation]) -> (&[KeyOperation], &[KeyOperation]) {
     let middle = parts.len() / 2;
     let between_units =
@@ -109,7 +109,7 @@ impl Store {
         replies
     }
 
-    /// Charges the [`PaddingBudget`] of the parts, and sends them.
+    /// Charges the operations' [`PaddingBudget`], and sends them.
     async fn send_with_padding(
         &self,
         parts: &[KeyOperation],
@@ -117,7 +117,7 @@ impl Store {
         memory: &mut ResponseMemory<'_>,
     ) -> Result<SendOutcome, Error> {
         let mut padding = PaddingBudget::default();
-        let bytes_max = self.caller.bytes_max();
+        let bytes_max = self.caller.value_bytes_max();
         for part in parts {
             padding.add(&part.key, &part.command, bytes_max);
         }
@@ -140,7 +140,7 @@ impl Store {
         memory: &mut ResponseMemory<'_>,
     ) -> Result<SendOutcome, Error> {
         let mut size = RequestSize::default();
-        let bytes_max = self.caller.bytes_max();
+        let bytes_max = self.caller.value_bytes_max();
         match parts
             .iter()
             .try_for_each(|p| size.add(&p.command, bytes_max))
@@ -159,7 +159,7 @@ impl Store {
                 SendOutcome::Responded(replies)
             });
         }
-        // The positions of the parts of each key.
+        // Group the operations' indices by key.
         let mut by_key = BTreeMap::<&Bytes, Vec<usize>>::new();
         for (index, part) in parts.iter().enumerate() {
             by_key.entry(&part.key).or_default().push(index);
@@ -183,7 +183,8 @@ impl Store {
         };
         let responses = match response {
             Response::Keys(responses) if responses.len() == by_key.len() => responses,
-            // Fallbacks alone can still accept the units that do not depend on the current value.
+            // No primary is reachable, but fallback replicas can still accept the commands that do
+            // not depend on the current value.
             Response::Rejected(Rejection::Unavailable { responded: 0, .. })
                 if has_multiple_units(parts) =>
             {
@@ -214,8 +215,8 @@ impl Store {
         ))
     }
 
-    /// Runs read-only parts on a single key. Returns the replies to a non-empty prefix of the
-    /// parts.
+    /// Runs read-only operations on a single key. Returns the replies to a non-empty prefix of
+    /// them.
     async fn get(
         &self,
         parts: &[KeyOperation],
@@ -226,7 +227,7 @@ impl Store {
         let name = to_store_key(&parts[0].key)?;
         // Append an `EXISTS` if it fits, for the hit and miss statistics.
         let exists = size
-            .add(&EXISTS, caller.bytes_max())
+            .add(&EXISTS, caller.value_bytes_max())
             .ok()
             .map(|()| &*EXISTS);
         let commands = || parts.iter().map(|part| &part.command).chain(exists);
@@ -238,7 +239,7 @@ impl Store {
         };
         let response =
             Store::call_with_response_memory(&caller.backend, Options::default(), memory, get);
-        let replies = match response.await?.of_key() {
+        let replies = match response.await?.into_key_response() {
             Ok(KeyResponse::Replies(replies)) => decode_replies(&replies)?,
             // The bucket was not created yet.
             Ok(KeyResponse::Absent) => ValueBuffer::new(None, None, now_ms())
@@ -255,14 +256,14 @@ impl Store {
         if replies.len() > reads {
             let is_hit = replies.pop() == Some(Reply::Int(1));
             for _ in 0..reads {
-                self.caller.context.stats.read_key(is_hit);
+                self.caller.context.stats.count_key_read(is_hit);
             }
         }
         replies
     }
 
-    /// Fails the writes among these parts with `error`, and runs only the reads. If `error` is an
-    /// exceeded limit, reads inside transactions also fail.
+    /// Fails the writes among these operations with `error`, and runs only the reads. If `error` is
+    /// an exceeded limit, reads inside transactions also fail.
     async fn run_only_reads(
         &self,
         parts: &[KeyOperation],
@@ -286,7 +287,7 @@ impl Store {
     }
 }
 
-/// Whether the parts belong to several commands or transactions.
+/// Whether the operations belong to several commands or transactions.
 fn has_multiple_units(parts: &[KeyOperation]) -> bool {
     parts.iter().any(|part| part.unit != parts[0].unit)
 }
@@ -307,9 +308,10 @@ fn split_or_fail(
                 Ok(SendOutcome::MustSplit)
             }
         }
-        // A node with a full disk still accepts the units that only delete.
+        // Split the request, because a node with a full disk still accepts commands that only
+        // delete.
         Response::Rejected(DiskFull { .. }) if has_multiple_units => Ok(SendOutcome::MustSplit),
-        // Any replica can respond to a unit with one key.
+        // Split the reads, because any replica can serve a command that reads a single key.
         _ if has_multiple_units && !has_writes => {
             Ok(SendOutcome::MustSplitReads(|a, b| a.unit == b.unit))
         }
@@ -329,7 +331,8 @@ fn retain_replies(
     memory: ResponseMemory<'_>,
 ) -> Vec<Reply> {
     let sizes = replies.iter().map(Reply::size);
-    let Err(error) = memory.keep(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
+    let Err(error) = memory.keep_replies(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum())
+    else {
         return replies;
     };
     let message = "reply memory limit reached: the command was applied, but its reply was dropped";

@@ -36,7 +36,8 @@ impl StoreContext {
     ) -> StoreContext {
         let permits = REQUESTS_MAX.min(limits.requests_max / 2).max(1);
         StoreContext {
-            restricted: RestrictedBackend::new(Arc::clone(backend), limits.requests()).for_redis(),
+            restricted: RestrictedBackend::new(Arc::clone(backend), limits.new_request_pool())
+                .for_redis(),
             rules,
             quotas: Quotas::new(&limits),
             permits: Arc::new(Semaphore::new(permits)),

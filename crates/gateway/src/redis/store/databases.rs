@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 
 /// How long a request retries while a new bucket propagates to all nodes.
 pub(super) const BUCKET_WAIT_MAX: Duration = Duration::from_secs(3);
-/// The delay between those retries.
+/// The delay between retries while a new bucket propagates to all nodes.
 pub(super) const BUCKET_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A frontend's cached bucket state.
@@ -18,7 +18,7 @@ pub(super) struct DatabaseCache {
     pub(super) is_created: [AtomicBool; DATABASES as usize],
     /// For each database, the `ttl` of its bucket.
     pub(super) ttls: [Mutex<Option<KnownTtl>>; DATABASES as usize],
-    /// Only one bucket is created at a time.
+    /// Held while a bucket is being created, so that only one is created at a time.
     pub(super) creating: Mutex<()>,
 }
 

@@ -64,7 +64,7 @@ fn error_from_quorum_timeout(missed: &QuorumTimeout, is_write: bool) -> Error {
 /// Converts a rejection, which guarantees that nothing was changed, to a Redis error.
 pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Error {
     let hint = match rejection {
-        // No Redis command creates a database.
+        // No Redis command can create the missing bucket, so the error needs a hint.
         Rejection::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
             "create the bucket with `quorate bucket create {name} --kind redis`"
         )),

@@ -22,7 +22,7 @@ pub(crate) struct Snapshot {
     /// The value, with the store's limits for it. The buffer's current time comes from the clock
     /// that decides whether the value has expired.
     pub(crate) buffer: ValueBuffer,
-    /// Empty if the key has no value.
+    /// The value's causal context. Empty if the key has no value.
     pub(crate) context: Bytes,
     /// The memory reserved for the snapshot, in bytes.
     pub(crate) bytes: usize,
@@ -81,7 +81,7 @@ impl Store {
         let name = to_store_key(key)?;
         let limits = ValueLimits {
             items_max: quorate_crdt::Limits::default().items_max,
-            bytes_max: caller.bytes_max(),
+            bytes_max: caller.value_bytes_max(),
             ttl_ms: self.ttl_ms().await?,
         };
         let options = Options {
@@ -93,7 +93,7 @@ impl Store {
         let mut reserved = ResponseMemory::from_permit(memory);
         let response =
             Store::call_with_response_memory(&caller.backend, options, &mut reserved, get);
-        let found = match response.await?.of_key() {
+        let found = match response.await?.into_key_response() {
             Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) if crdt.kind == BucketKind::Redis => {
                 Some(crdt)
             }

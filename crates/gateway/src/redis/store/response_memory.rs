@@ -9,10 +9,10 @@ use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES};
 
 /// The response memory that is included in each store permit, in bytes.
 const PERMIT_BYTES: usize = 256 << 10;
-/// The memory that a pop reserves before its reply size is known, in bytes.
+/// The memory that a pop command such as `LPOP` reserves before its reply size is known, in bytes.
 const POP_BYTES: usize = 16 << 10;
 
-/// Whether the reply is the only copy of what the command removes.
+/// Whether the command is a pop, whose reply is the only copy of the data that it removes.
 pub(super) fn is_pop(command: &KeyCommand) -> bool {
     match command.command().name {
         "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" | "getdel" | "getset" => true,
@@ -40,7 +40,7 @@ pub fn pop_reply_bytes_max(request: &Request) -> Option<usize> {
     for bytes in operations {
         // The node rejects a request that is malformed or names too many elements.
         let operation = Operation::decode(bytes).ok()?;
-        named += operation.named().max(1);
+        named += operation.item_count().max(1);
         if named > NAMED_MAX {
             return None;
         }
@@ -73,9 +73,9 @@ impl<'a> ResponseMemory<'a> {
         }
     }
 
-    /// Reserves memory for replies that must not be dropped, so that [`ResponseMemory::keep`]
-    /// cannot fail. This succeeds even if the pool is exhausted, because each command has already
-    /// been charged for a small reply.
+    /// Reserves memory for replies that must not be dropped, so that
+    /// [`ResponseMemory::keep_replies`] cannot fail. This succeeds even if the pool is exhausted,
+    /// because each command has already been charged for a small reply.
     pub(super) fn guaranteed(budget: &'a MemoryBudget, replies: usize) -> Self {
         let reserved_bytes = budget.take(POP_BYTES).map_or(0, |()| POP_BYTES);
         ResponseMemory {
@@ -105,7 +105,7 @@ impl<'a> ResponseMemory<'a> {
     }
 
     /// Leaves the replies charged to the budget, and releases the rest of the reservation.
-    pub(super) fn keep(mut self, reply_bytes: usize) -> Result<(), Error> {
+    pub(super) fn keep_replies(mut self, reply_bytes: usize) -> Result<(), Error> {
         if self.uses_permit {
             return self.budget.take(reply_bytes);
         }

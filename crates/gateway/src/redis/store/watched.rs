@@ -14,7 +14,7 @@ use tokio::time::Instant;
 pub(crate) struct Watch {
     pub(crate) database: u16,
     pub(crate) hash_tag: Bytes,
-    /// For each key, a digest of its context.
+    /// For each key, a digest of its causal context.
     contexts: BTreeMap<Bytes, u64>,
     /// For each key, its version vector.
     vectors: BTreeMap<Bytes, Bytes>,
@@ -29,7 +29,7 @@ pub(crate) struct Watch {
     pub(crate) has_failed: bool,
 }
 
-fn digest_of(context: &[u8]) -> u64 {
+fn context_digest(context: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(context);
     hasher.finish()
@@ -88,14 +88,14 @@ impl Watch {
 
     /// Whether a key was watched with this context. `None` if it is not watched.
     pub(crate) fn has_context(&self, key: &Bytes, context: &[u8]) -> Option<bool> {
-        Some(*self.contexts.get(key)? == digest_of(context))
+        Some(*self.contexts.get(key)? == context_digest(context))
     }
 
     /// Records a key's context, unless one is already recorded.
     pub(crate) fn add_context(&mut self, key: &[u8], context: &[u8]) {
         // Copy the key, because it may pin a large receive buffer.
         let key = Bytes::copy_from_slice(key);
-        self.contexts.entry(key).or_insert(digest_of(context));
+        self.contexts.entry(key).or_insert(context_digest(context));
     }
 
     /// Records a key's version vector, unless one is already recorded.

@@ -409,7 +409,7 @@ impl Backend for Store {
             {
                 Some(response) => response,
                 None => {
-                    let explains = request.explains();
+                    let explains = request.wants_explanation();
                     let response = state.respond(request).unwrap_or_else(Response::Rejected);
                     if explains {
                         Response::Explained(ExplainResponse::new(&response, explanation()))
@@ -423,7 +423,7 @@ impl Backend for Store {
 
     fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         let state = self.state();
-        let found = state.access.holder_of_token(token, NOW_S)?;
+        let found = state.access.find_token_credential(token, NOW_S)?;
         Ok(Arc::new(found.clone()))
     }
 

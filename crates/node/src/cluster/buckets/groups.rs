@@ -9,7 +9,7 @@ use super::{BucketCatalog, BucketPolicy, NAMED_MAX};
 impl BucketCatalog {
     /// Returns the user buckets, grouped by keyspace and default quorums. Always includes the group
     /// for implicit buckets.
-    pub(crate) fn groups(&self) -> Vec<BucketGroup> {
+    pub(crate) fn groups_by_availability(&self) -> Vec<BucketGroup> {
         let mut groups = BTreeMap::new();
         let implicit = empty_group(&self.implicit);
         groups.insert((implicit.keyspace, implicit.quorums), implicit);

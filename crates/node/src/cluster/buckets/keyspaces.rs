@@ -21,7 +21,7 @@ use crate::kinds::{DATABASE_KIND, is_database_name};
 struct KeyspaceSelector<'a> {
     name: Option<&'a str>,
     n: Option<u8>,
-    /// Sorted and distinct. The inner `None` means all regions.
+    /// The requested regions, sorted and distinct. The inner `None` means all regions.
     regions: Option<Option<Vec<String>>>,
     consistency: Consistency,
 }
@@ -126,7 +126,8 @@ impl BucketCatalog {
         if let Some(shared) = shared {
             return Ok(shared.clone());
         }
-        // A keyspace with this initial replication may already exist, and have been altered.
+        // A keyspace with this initial replication may already exist and have been altered since.
+        // Increment the salt until it identifies a keyspace with the requested replication.
         while !selector.matches_in_all_layouts(&new, layouts) {
             new.salt += 1;
         }
@@ -197,7 +198,7 @@ impl BucketCatalog {
         ))
     }
 
-    /// The error for a creation that would change how the existing keys of a bucket are stored.
+    /// Builds the error for a bucket creation that would change how existing keys are stored.
     pub(crate) fn not_empty_error(&self, proposed: &BucketEntry) -> Rejection {
         let name = &proposed.name;
         let facts = format!("bucket '{name}' is not empty");

@@ -63,7 +63,7 @@ const NAMED_MAX: usize = 16;
 pub(crate) struct BucketPolicy {
     /// The bucket's value type.
     pub(crate) kind: BucketKind,
-    /// What this kind requires of the node.
+    /// The handling that the bucket's value type requires from the node.
     pub(crate) values: KindProperties,
     /// The replica placement of the bucket's keyspace.
     pub(crate) placement: Arc<Placement>,
@@ -167,10 +167,10 @@ pub(crate) struct BucketCatalog {
     me: NodeId,
     defaults: BucketDefaults,
     max_siblings: usize,
-    /// The properties of buckets that are not in the table.
+    /// The policy of buckets that are not in the table.
     implicit: Arc<BucketPolicy>,
-    /// Like `implicit`, for the cluster's internal bucket. That bucket has a separate keyspace,
-    /// because `default` may be removed from a region.
+    /// The policy of the cluster's internal bucket while it is not in the table. That bucket has a
+    /// separate keyspace, because the `default` keyspace may be removed from a region.
     own: Arc<BucketPolicy>,
     known: BTreeMap<String, CatalogEntry>,
     /// The latest known generation of each bucket in the table. The key is the id of the bucket's
@@ -241,7 +241,7 @@ impl BucketCatalog {
 
     /// Returns a bucket's current id and policy.
     pub(crate) fn resolve(&self, name: &str) -> (BucketId, Arc<BucketPolicy>) {
-        match self.by_name(name) {
+        match self.generation_by_name(name) {
             Some(known) => (known.id, known.policy.clone()),
             None if name == CLUSTER_BUCKET => (BucketId::new(name, 0), self.own.clone()),
             None => (BucketId::new(name, 0), self.implicit.clone()),
@@ -250,7 +250,7 @@ impl BucketCatalog {
 
     /// Returns a bucket's entry, or an implicit entry if the table has none.
     pub(crate) fn entry(&self, name: &str) -> BucketEntry {
-        match self.by_name(name) {
+        match self.generation_by_name(name) {
             Some(known) => known.entry.clone(),
             None => BucketEntry::implicit(name),
         }
@@ -258,7 +258,11 @@ impl BucketCatalog {
 
     /// Returns a rejection if a request for this generation and keyspace is outdated: the bucket
     /// has a later generation, or another keyspace.
-    pub(crate) fn reject_stale(&self, id: BucketId, keyspace: KeyspaceId) -> Option<Rejection> {
+    pub(crate) fn stale_bucket_rejection(
+        &self,
+        id: BucketId,
+        keyspace: KeyspaceId,
+    ) -> Option<Rejection> {
         let latest = self.latest.get(&id.with_generation(0))?;
         match latest.id.cmp(&id) {
             Ordering::Less => None,
@@ -267,20 +271,25 @@ impl BucketCatalog {
         }
     }
 
-    /// Like [`BucketCatalog::reject_stale`], but accepts superseded generations.
-    pub(crate) fn reject_dropped(&self, id: BucketId, keyspace: KeyspaceId) -> Option<Rejection> {
+    /// Like [`BucketCatalog::stale_bucket_rejection`], but accepts superseded generations.
+    pub(crate) fn dropped_bucket_rejection(
+        &self,
+        id: BucketId,
+        keyspace: KeyspaceId,
+    ) -> Option<Rejection> {
         match self.superseded.get(&id) {
             Some(retained) if retained.policy.placement.keyspace_id() == keyspace => None,
-            _ => self.reject_stale(id, keyspace),
+            _ => self.stale_bucket_rejection(id, keyspace),
         }
     }
 
     /// Whether this bucket generation has been dropped, so that its data may be deleted.
     pub(crate) fn is_generation_dropped(&self, id: BucketId, keyspace: KeyspaceId) -> bool {
-        self.reject_dropped(id, keyspace).is_some()
+        self.dropped_bucket_rejection(id, keyspace).is_some()
     }
 
-    /// Whether this node knows neither this generation nor its drop.
+    /// Whether this bucket generation is new to this node, which has seen neither its creation nor
+    /// its drop.
     pub(crate) fn is_unknown_generation(&self, id: BucketId) -> bool {
         let Some(latest) = self.latest.get(&id.with_generation(0)) else {
             return id.generation() > 0;
@@ -379,7 +388,7 @@ impl BucketCatalog {
         names
     }
 
-    /// The names of the first few buckets with this coverage.
+    /// Returns the names of the first few buckets whose keyspace has this region coverage.
     pub(crate) fn bucket_names_with_coverage(&self, coverage: KeyspaceCoverage) -> Vec<String> {
         self.bucket_names_where(|placement| placement.coverage() == coverage)
     }
@@ -411,7 +420,7 @@ impl BucketCatalog {
 
     /// The keyspace of a generation's records. `None` if the generation is dropped or
     /// unknown. Buckets that are not in the table have the default keyspace.
-    pub(crate) fn keyspace_of(&self, id: BucketId) -> Option<KeyspaceId> {
+    pub(crate) fn generation_keyspace(&self, id: BucketId) -> Option<KeyspaceId> {
         match self.latest.get(&id.with_generation(0)) {
             None => Some(self.implicit.placement.keyspace_id()),
             Some(latest) if latest.id == id => Some(latest.keyspace),
@@ -421,8 +430,8 @@ impl BucketCatalog {
 
     /// Returns the value semantics of a generation, or those of implicit buckets if the generation
     /// is unknown.
-    pub(crate) fn rules_of(&self, id: BucketId) -> &'static dyn ValueSemantics {
-        let known = self.by_id(id);
+    pub(crate) fn generation_rules(&self, id: BucketId) -> &'static dyn ValueSemantics {
+        let known = self.generation_by_id(id);
         known.map_or(&self.implicit, |known| &known.policy).rules()
     }
 
@@ -435,12 +444,12 @@ impl BucketCatalog {
 
     /// Returns a bucket's key grouping, or `None` if it has none or the generation was dropped.
     pub(crate) fn grouping(&self, id: BucketId) -> Option<&KeyGrouping> {
-        let known = self.by_id(id)?;
+        let known = self.generation_by_id(id)?;
         Some(&known.policy.grouping).filter(|grouping| **grouping != KeyGrouping::None)
     }
 
     /// The name of a bucket in the table. `None` unless this is its latest generation.
-    pub(crate) fn name_of(&self, id: BucketId) -> Option<&str> {
+    pub(crate) fn bucket_name(&self, id: BucketId) -> Option<&str> {
         let latest = self.latest.get(&id.with_generation(0))?;
         (latest.id == id).then_some(&*latest.name)
     }
@@ -601,9 +610,9 @@ fn entry_digest(entry: &BucketEntry) -> u128 {
 pub(crate) struct BucketMergeResult {
     /// The merged entry, which the caller must persist.
     pub(crate) entry: BucketEntry,
-    /// The new generation, if the entry begins one.
+    /// The id of the new bucket generation, if the merged entry begins one.
     pub(crate) began: Option<BucketId>,
-    /// The oldest surviving generation, if the entry drops any.
+    /// The oldest surviving bucket generation, if the merged entry drops earlier ones.
     pub(crate) dropped_before: Option<BucketId>,
 }
 

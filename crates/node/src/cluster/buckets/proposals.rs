@@ -173,8 +173,8 @@ impl BucketCatalog {
         let before = current.current_properties().unwrap_or_default();
         let placement = self.validate_properties(&before, &next, layouts)?;
         let old_keyspace = before.keyspace(self.defaults.n);
-        // Within the current generation, this creation would lose a merge with a Redis client's
-        // automatic creation.
+        // A Redis client may create this database automatically. An explicit creation would lose
+        // the merge with that entry unless it begins a new generation.
         let needs_generation = is_database_name(name) && current.properties.is_none();
         let keeps_generation = old_keyspace
             .is_ok_and(|keyspace| keyspace.id() == placement.keyspace_id())
@@ -183,7 +183,7 @@ impl BucketCatalog {
             && !needs_generation;
         let is_explicit = match action {
             BucketAction::AutoCreateDatabase => false,
-            // The drop of a superseded generation is retried as an empty update.
+            // A retried drop of a superseded generation arrives here as an update without changes.
             BucketAction::Update(_) => current.is_explicit || !changes.is_empty(),
             _ => true,
         };
@@ -220,7 +220,7 @@ impl BucketCatalog {
                  at creation; create a new bucket"
             )));
         } else {
-            superseded::create(&current, next, placement.keyspace_id(), is_explicit)?
+            superseded::new_generation_entry(&current, next, placement.keyspace_id(), is_explicit)?
         };
         Ok(Proposal {
             may_skip_regions: entry.generation == 0
@@ -338,7 +338,7 @@ impl BucketCatalog {
             .keyspace(self.defaults.n)
             .expect("the keyspace is validated or the default");
         let after = Placement::new(layouts, &keyspace, self.me);
-        let is_restricted = after.names_regions() && keyspace != *self.default_keyspace();
+        let is_restricted = after.is_region_restricted() && keyspace != *self.default_keyspace();
         for placement in [&*before, &after] {
             groups.extend(
                 placement

@@ -14,10 +14,12 @@ use quorate_ring::KeyspaceId;
 use super::{BucketCatalog, CatalogEntry, NAMED_MAX};
 use crate::cluster::layouts::LayoutView;
 
-/// The number of generations that a creation's hash can select. With fewer, different creations
-/// would collide more often. With more, a name could be created fewer than 460,000 times.
+/// The number of generation numbers from which the hash of a bucket creation selects one. With
+/// fewer, different creations would collide more often. With more, a bucket name could be created
+/// fewer than 460,000 times.
 const GENERATION_CHOICES: u32 = 8_192;
-/// The generation increment of an automatic creation. A concurrent drop adds 1 or 2.
+/// How much an automatic bucket creation increments the generation number. A concurrent drop
+/// increments it by only 1 or 2.
 const AUTOMATIC_STEP: u32 = 64;
 /// The minimum generation increment of an explicit creation. It must win a merge with an automatic
 /// creation, even one that was followed by hundreds of `FLUSHDB`s.
@@ -28,7 +30,7 @@ const EXPLICIT_STEP_MIN: u32 = 1_024;
 /// For an explicit creation, the generation number depends on a hash of the kind and placement.
 /// Concurrent creations thus share a generation if these match, and otherwise keep their records
 /// apart. All automatic creations choose the same number.
-pub(super) fn create(
+pub(super) fn new_generation_entry(
     current: &BucketEntry,
     properties: Properties,
     keyspace: KeyspaceId,
@@ -66,7 +68,8 @@ impl BucketCatalog {
     /// Whether a proposal creates a bucket identical to the existing one. Instances of an
     /// application often do this concurrently, and all of them succeed.
     pub(crate) fn repeats_creation(&self, proposed: &BucketEntry) -> bool {
-        // An entry that clears a bucket has properties too, but supersedes no generation.
+        // An entry that clears a bucket also has properties, but is not a creation, because it
+        // supersedes no generation.
         let creates =
             proposed.version == 0 && proposed.properties.is_some() && proposed.superseded.is_some();
         let current = self.entry(&proposed.name);
@@ -81,7 +84,7 @@ impl BucketCatalog {
     }
 
     /// The latest generation of a bucket, or the superseded generation with this name.
-    pub(super) fn by_name(&self, name: &str) -> Option<&CatalogEntry> {
+    pub(super) fn generation_by_name(&self, name: &str) -> Option<&CatalogEntry> {
         match SupersededGenerations::parse_name(name) {
             None => self.known.get(name),
             Some((bucket, generation)) => self.superseded.get(&BucketId::new(bucket, generation)),
@@ -89,8 +92,8 @@ impl BucketCatalog {
     }
 
     /// Looks up a latest or superseded generation by its id.
-    pub(super) fn by_id(&self, id: BucketId) -> Option<&CatalogEntry> {
-        match self.name_of(id) {
+    pub(super) fn generation_by_id(&self, id: BucketId) -> Option<&CatalogEntry> {
+        match self.bucket_name(id) {
             Some(name) => self.known.get(name),
             None => self.superseded.get(&id),
         }
@@ -102,8 +105,8 @@ impl BucketCatalog {
         entry: &BucketEntry,
         layouts: &LayoutView,
     ) -> Result<(), String> {
-        // The generation after the last drop exists without a creation, so a client may have
-        // written to it on another node without this node knowing yet.
+        // The first generation after the last drop exists implicitly, so a client may have written
+        // to it on another node without this node knowing yet.
         let first = entry
             .superseded
             .iter()
@@ -146,8 +149,10 @@ impl BucketCatalog {
     }
 
     /// Rejects the name of a superseded generation that this node does not have.
-    pub(crate) fn check_superseded(&self, name: &str) -> Result<(), Rejection> {
-        if SupersededGenerations::parse_name(name).is_some() && self.by_name(name).is_none() {
+    pub(crate) fn check_superseded_exists(&self, name: &str) -> Result<(), Rejection> {
+        if SupersededGenerations::parse_name(name).is_some()
+            && self.generation_by_name(name).is_none()
+        {
             return Err(Rejection::NotFound(MissingResource::Generation(
                 name.to_owned(),
             )));

@@ -39,7 +39,7 @@ impl Coordinator {
         request: BucketRequest,
     ) -> Result<(), Rejection> {
         validation::check_bucket_name(&request.bucket)?;
-        cx.buckets.check_superseded(&request.bucket)?;
+        cx.buckets.check_superseded_exists(&request.bucket)?;
         if request.action == BucketAction::Show {
             let entry = cx.buckets.entry(&request.bucket);
             let description = cx.buckets.describe(&entry, &cx.layouts);
@@ -47,7 +47,8 @@ impl Coordinator {
             return Ok(());
         }
         if let Some((bucket, generation)) = SupersededGenerations::parse_name(&request.bucket) {
-            // Validation only lets a drop get here. It changes no bucket property.
+            // Validation allows only drops for a superseded generation, and such a drop changes no
+            // bucket property.
             let proposal = Proposal {
                 entry: cx.buckets.entry_dropping_superseded(bucket, generation)?,
                 must_be_empty: false,
@@ -79,15 +80,15 @@ impl Coordinator {
         let generation = current.generation;
         let proposal = cx.buckets.propose(current, &request.action, &cx.layouts)?;
         if proposal.must_be_empty {
-            // Fail early to avoid the listing. The quota is checked again afterwards, because other
-            // creations may exhaust it in the meantime.
+            // Check the quota first, to avoid a needless listing. It is checked again after the
+            // listing, because other creations may exhaust it in the meantime.
             cx.check_quotas(&proposal.entry, &request_cx.principals)?;
             return self.check_for_keys(cx, request_cx, request, generation, None);
         }
         self.propose_change(cx, request_cx, request, proposal)
     }
 
-    /// Proposes a new entry to all nodes.
+    /// Proposes a new bucket table entry to all nodes.
     fn propose_change(
         &mut self,
         cx: &mut NodeContext,
@@ -251,7 +252,8 @@ impl Coordinator {
         id: RequestId,
         reply: ReplicaReply,
     ) {
-        // The node has a greater entry. Merge that entry and rebase the change on it.
+        // The node has a bucket entry that wins over the proposal. Merge that entry and rebase the
+        // change on it.
         if let ReplicaReply::Bucket(entry) = reply {
             // If this node cannot store the entry, it will not confirm the next proposal either.
             let _ = cx.merge_entry((*entry).clone());
@@ -419,7 +421,7 @@ impl Coordinator {
         }
         let mut request_cx = state.request_cx;
         request_cx.began = cx.now;
-        if let Err(rejection) = self.read(
+        if let Err(rejection) = self.begin_read(
             cx,
             request_cx.clone(),
             target,

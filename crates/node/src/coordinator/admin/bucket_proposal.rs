@@ -20,9 +20,9 @@ pub(crate) struct BucketChangeState {
     pub(crate) proposed: BucketEntry,
     /// See [`Proposal::may_skip_regions`].
     pub(crate) may_skip_regions: bool,
-    /// The quorums that must persist the change.
+    /// The quorums of nodes that must persist the bucket change.
     needed: Vec<QuorumSpec>,
-    /// `true` if the node has persisted the change, `false` if it will never confirm it.
+    /// Per node, `true` if it has persisted the change, and `false` if it will never confirm it.
     replies: SmallMap<NodeId, bool>,
     /// The number of layout-mismatch rejections per node.
     wrong_layout: SmallMap<NodeId, u32>,
@@ -48,7 +48,8 @@ impl BucketChangeState {
         self.attempts >= ATTEMPTS_MAX
     }
 
-    /// Starts the next attempt with a new proposal, after a node returned a greater entry.
+    /// Starts the next attempt with a new proposal, after a node returned a bucket entry that wins
+    /// over the previous proposal.
     pub(crate) fn retry(self, proposal: Proposal, needed: Vec<QuorumSpec>) -> BucketChangeState {
         BucketChangeState {
             proposed: proposal.entry,

@@ -76,7 +76,7 @@ impl Coordinator {
     }
 
     /// Handles a replica's exchange results. `reply` is `None` if the replica disconnected.
-    pub(crate) fn on_repaired(
+    pub(crate) fn on_repair_result(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
@@ -136,7 +136,7 @@ impl Coordinator {
 /// The state of one repair.
 #[derive(Debug)]
 pub(crate) struct RepairState {
-    /// The vnodes with unfinished exchanges, and the replicas that run them.
+    /// The vnodes with unfinished anti-entropy exchanges, and the replicas that run them.
     awaited: SmallMap<VnodeId, NodeId>,
     /// The sum of all results so far.
     result: RepairSummary,

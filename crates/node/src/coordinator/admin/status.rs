@@ -27,7 +27,7 @@ pub(crate) struct StatusRequestState {
 }
 
 impl StatusRequestState {
-    /// Starts waiting for the nodes in `targets`. `local_status` is the local status.
+    /// Starts waiting for the nodes in `targets`. `local_status` is this node's own status.
     fn new(
         me: NodeId,
         local_status: NodeStatus,
@@ -85,7 +85,7 @@ impl Coordinator {
             waiting_id: None,
             reply_to,
             began: now,
-            deadline: now.after(validation::timeout(header, limits)?.min(TIMEOUT)),
+            deadline: now.after(validation::request_timeout(header, limits)?.min(TIMEOUT)),
             trace: header.trace,
             explain_log: None,
             principals: Vec::new(),
@@ -141,7 +141,7 @@ impl Coordinator {
             silent,
             // Only the driver knows about nodes that are not in any layout.
             non_members: Vec::new(),
-            bucket_groups: cx.buckets.groups(),
+            bucket_groups: cx.buckets.groups_by_availability(),
         };
         cx.respond(state.request_cx.reply_to, Response::Status(report));
     }

@@ -17,7 +17,7 @@ use crate::coordinator::consensus::leases::{LeaseId, LeaseTable};
 use crate::coordinator::consensus::lock::{Lock, decode_lock};
 use crate::coordinator::consensus::request::{ConsensusState, ExecutionResult};
 use crate::coordinator::consensus::term::Term;
-use crate::coordinator::operations::{decode_operations, purpose_of};
+use crate::coordinator::operations::{decode_operations, decode_read_purpose};
 use crate::coordinator::write::checks::{check_space_and_clock, check_writable};
 use crate::coordinator::write::plan::WritePlan;
 use crate::coordinator::write::state::WriteState;
@@ -33,11 +33,11 @@ const REQUESTS_MAX: usize = 128;
 /// memory for views and pending responses.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// The requests of one round.
+/// The client requests that one Paxos round executes.
 pub(super) struct Batch<'a> {
     term: &'a mut Term,
     leases: LeaseTable,
-    /// The views of the keys that the round changes.
+    /// The records of the keys that the round changes, with its deltas so far applied.
     changed: BTreeMap<(BucketId, Bytes), Record>,
     read_bytes: usize,
     /// Whether the current request has a key in `changed`.
@@ -66,14 +66,14 @@ impl Batch<'_> {
             && batch.term.has_capacity()
             && let Some(id) = ready.pop_front()
         {
-            count += usize::from(batch.execute_one(cx, requests, id));
+            count += usize::from(batch.execute_request(cx, requests, id));
         }
         batch.leases.shrink_to(cx.config.limits.leases_max, cx.now);
         requests.proposers.leases = batch.leases;
     }
 
-    /// Executes a request. Returns whether its response waits for the round.
-    fn execute_one(
+    /// Executes a request. Returns whether its response must wait for the Paxos round to succeed.
+    fn execute_request(
         &mut self,
         cx: &mut NodeContext,
         requests: &mut Coordinator,
@@ -107,7 +107,7 @@ impl Batch<'_> {
         state: &ConsensusState,
     ) -> Result<ExecutionResult, Rejection> {
         if !state.is_last_resort {
-            // The clock may have stepped while the request was queued.
+            // The wall clock may have jumped while the request was queued, so check it again.
             cx.check_owner_clock(state.vnode())?;
         }
         let mut size = BatchSize::default();
@@ -131,7 +131,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Loads the view of a key, and logs the removal of its expired values.
+    /// Loads a key's record with the round's earlier deltas applied, and appends the removal of its
+    /// expired values to the Paxos log.
     fn prepare_view(
         &mut self,
         cx: &mut NodeContext,
@@ -140,10 +141,10 @@ impl Batch<'_> {
         let vnode = target.vnode;
         let bucket = target.id;
         let key = target.key_bytes();
-        if let Some(rejection) = cx.buckets.reject_stale(bucket, vnode.keyspace) {
+        if let Some(rejection) = cx.buckets.stale_bucket_rejection(bucket, vnode.keyspace) {
             return Err(rejection);
         }
-        self.term.use_bucket(bucket);
+        self.term.record_bucket_use(bucket);
         let mut view = if let Some(changed) = self.changed.get(&(bucket, key.clone())) {
             self.has_changed_key = true;
             changed.clone()
@@ -238,8 +239,8 @@ impl Batch<'_> {
                 let key = key.key.clone();
                 let view = Record::clone(&written.record);
                 self.changed.insert((bucket, key.clone()), view);
-                // A trimmed delta needs no dependency list here, because no operation is counted
-                // twice.
+                // Unlike in a quorum write, a trimmed delta needs no dependency list, because Paxos
+                // applies no operation twice.
                 let record = written.delta.clone();
                 changes.push(KeyChange {
                     bucket,
@@ -262,7 +263,7 @@ impl Batch<'_> {
     }
 }
 
-/// Returns the delta that removes a view's expired values, or `None` if no value has expired.
+/// Returns the delta that removes the expired values of `view`, or `None` if none has expired.
 fn expiry_delta(
     target: &KeyTarget,
     view: &Record,
@@ -297,7 +298,7 @@ fn respond_to_get(
     get: &Get,
     view: &Record,
 ) -> Result<Response, Rejection> {
-    let purpose = purpose_of(get, target)?;
+    let purpose = decode_read_purpose(get, target)?;
     let now_ms = cx.replica.wall_clock().now_ms;
     let key_response =
         requests.response_to_get(cx, target, &purpose, &get.options, view, now_ms)?;

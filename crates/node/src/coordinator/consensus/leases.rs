@@ -34,7 +34,7 @@ impl LeaseId {
 struct Lease {
     renewed_at: Time,
     expires_at: Time,
-    /// The last renewal or lookup.
+    /// When the lease was last renewed or looked up.
     used_at: Time,
 }
 
@@ -44,10 +44,10 @@ struct Lease {
 pub(super) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
     by_use: BTreeSet<(Time, LeaseId)>,
-    /// Omits leases that were looked up since their renewal. A competing client is waiting for
-    /// those, and must still find them after they expire.
+    /// The leases in order of expiry. Omits those that were looked up since their renewal, because
+    /// a competing client is waiting for them and must still find them after they expire.
     by_expiry: BTreeSet<(Time, LeaseId)>,
-    /// The latest renewal of any lease that was evicted before it expired.
+    /// The latest renewal time of any lease that was evicted before it expired.
     evicted_up_to: Time,
 }
 

@@ -16,17 +16,18 @@ use crate::coordinator::consensus::leases::{LeaseId, LeaseTable};
 use crate::replica::rows::corrupt;
 use crate::time::Time;
 
-/// A waiter's lease is capped, so that a dead waiter with a long lease does not block the queue.
+/// The maximum lease of a queued client, so that a dead client with a long lease does not block the
+/// lock's queue.
 const WAITER_LEASE_MAX: Duration = Duration::from_secs(15);
 /// The number of times that a waiter polls per lease period.
 const HEARTBEATS_PER_LEASE: u32 = 3;
 
-/// One lock, while the owner executes an operation on it.
+/// A distributed lock, while the write owner executes an operation on it.
 pub(super) struct Lock<'a> {
     pub(super) target: &'a KeyTarget,
     pub(super) record: LockRecord,
     pub(super) leases: &'a mut LeaseTable,
-    /// When the owner's term began. Another owner may have renewed any lease until then.
+    /// When this node's Paxos term began. The previous owner may have renewed any lease until then.
     pub(super) term_began: Time,
     pub(super) now: Time,
 }
@@ -39,7 +40,7 @@ fn waiter_lease(client: &LockClient) -> Duration {
     holder_lease(client).min(WAITER_LEASE_MAX)
 }
 
-/// Decodes the lock record from a key's view. The view must not contain expired values.
+/// Decodes the lock from a key's record `view`, which must not contain expired values.
 pub(super) fn decode_lock(target: &KeyTarget, view: &Record) -> Result<LockRecord, Rejection> {
     if target.policy.values.has_items {
         return Err(target.policy.locks_unsupported(&target.bucket));
@@ -95,7 +96,7 @@ impl Lock<'_> {
         }
         self.restart_lease(client);
         self.remove_expired_waiters();
-        if let Some(mut busy) = self.blockers_of(client) {
+        if let Some(mut busy) = self.contention_ahead_of(client) {
             let waiters = &mut self.record.waiters;
             if !waiters.contains(client) {
                 if waits && waiters.len() < LOCK_WAITERS_MAX {
@@ -117,7 +118,7 @@ impl Lock<'_> {
 
     /// Describes the live clients queued ahead of `client`, or returns `None` if it may take the
     /// lock.
-    fn blockers_of(&mut self, client: &LockClient) -> Option<LockContention> {
+    fn contention_ahead_of(&mut self, client: &LockClient) -> Option<LockContention> {
         let live_holder = self
             .record
             .holder

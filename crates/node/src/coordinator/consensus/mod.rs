@@ -29,13 +29,13 @@ use crate::coordinator::consensus::proposer::Proposer;
 use crate::coordinator::consensus::request::ConsensusState;
 use crate::time::Time;
 
-/// The proposers of this node.
+/// This node's Multi-Paxos proposers, one per linearizable vnode.
 #[derive(Default)]
 pub(crate) struct ProposerTable {
     all: BTreeMap<VnodeId, Box<Proposer>>,
     /// The proposers with unprocessed events.
     due: BTreeSet<VnodeId>,
-    /// The vnode of each round in flight.
+    /// Maps each in-flight Paxos round to its vnode.
     rounds: BTreeMap<RequestId, VnodeId>,
     timers: BTreeSet<(Time, VnodeId)>,
     leases: LeaseTable,
@@ -68,15 +68,16 @@ impl ProposerTable {
         }
     }
 
-    /// Called when this node acquires a vnode's ownership. Another node may have proposed
-    /// meanwhile.
+    /// Called when this node becomes a vnode's write owner. Another node may have acted as the
+    /// Paxos proposer in the meantime.
     pub(crate) fn on_ownership_acquired(&mut self, vnode: VnodeId) {
         if let Some(proposer) = self.all.get_mut(&vnode) {
             proposer.drop_ballot();
         }
     }
 
-    /// Called when the prefetch for a vnode's adopted log completes or times out.
+    /// Called when the records that a vnode's adopted Paxos log refers to have been prefetched, or
+    /// the prefetch has timed out.
     pub(crate) fn on_log_prefetched(&mut self, vnode: VnodeId) {
         if let Some(proposer) = self.all.get_mut(&vnode) {
             proposer.on_log_prefetched();
@@ -113,7 +114,7 @@ impl ProposerTable {
     }
 
     /// Removes the next proposer with pending work, along with its round and timer.
-    fn take_due(&mut self, now: Time) -> Option<Box<Proposer>> {
+    fn take_due_proposer(&mut self, now: Time) -> Option<Box<Proposer>> {
         let timer = self.timers.first().filter(|(at, _)| *at <= now);
         let vnode = self.due.pop_first().or(timer.map(|(_, vnode)| *vnode))?;
         let proposer = self.all.remove(&vnode).expect("a due proposer exists");
@@ -126,7 +127,7 @@ impl ProposerTable {
         Some(proposer)
     }
 
-    fn put_back(&mut self, mut proposer: Box<Proposer>) {
+    fn reinsert_proposer(&mut self, mut proposer: Box<Proposer>) {
         let vnode = proposer.vnode();
         proposer.timer = proposer.wake_at();
         self.timers.extend(proposer.timer.map(|at| (at, vnode)));
@@ -155,13 +156,13 @@ impl Coordinator {
     /// vnodes that started a new term, whose local replicas must catch up.
     pub(crate) fn advance_proposers(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
         let mut new_terms = None;
-        while let Some(mut proposer) = self.proposers.take_due(cx.now) {
+        while let Some(mut proposer) = self.proposers.take_due_proposer(cx.now) {
             let before = proposer.term_id();
             proposer.advance(cx, self);
             let is_new = proposer.term_id().is_some_and(|id| Some(id) != before);
             let new_terms = new_terms.get_or_insert_with(Vec::new);
             new_terms.extend(is_new.then_some(proposer.vnode()));
-            self.proposers.put_back(proposer);
+            self.proposers.reinsert_proposer(proposer);
         }
         new_terms
     }

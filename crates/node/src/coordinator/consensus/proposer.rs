@@ -41,7 +41,8 @@ pub(super) struct Proposer {
     /// Whether the local replica has all entries that were truncated from the log before this term
     /// (rule L5).
     is_caught_up: bool,
-    /// Whether the term is waiting for the records of its adopted log to be prefetched.
+    /// Whether the proposer is waiting for a prefetch of the records in the Paxos log that it has
+    /// adopted.
     awaits_prefetch: bool,
     round: Option<Round>,
     /// The retransmission backoff carried over from the last successful round.
@@ -160,7 +161,7 @@ impl Proposer {
     ) -> Result<(), RoundFailure> {
         self.advance_round(cx, requests)?;
         if self.has_ballot {
-            self.catch_up(cx, requests);
+            self.catch_up_for_new_requests(cx, requests);
         }
         if self.round.is_some() {
             return Ok(());
@@ -230,10 +231,10 @@ impl Proposer {
         }
     }
 
-    /// Drops completed requests. Ownership may have moved since, and they must not cause this node
-    /// to preempt the new owner.
+    /// Drops completed requests from the queues. Write ownership may have moved since they arrived,
+    /// and they must not cause this node to preempt the new owner.
     fn drop_completed_requests(&mut self, requests: &Coordinator) {
-        let is_alive = |id: &RequestId| requests.deadline_of(*id).is_some();
+        let is_alive = |id: &RequestId| requests.request_deadline(*id).is_some();
         self.arrived.retain(is_alive);
         self.ready.retain(is_alive);
         if let Some(term) = &mut self.term {
@@ -294,8 +295,8 @@ impl Proposer {
         self.was_rejected = false;
     }
 
-    /// Starts quorum reads for the newly arrived requests that need them (rule L5).
-    fn catch_up(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
+    /// Starts quorum reads for newly arrived requests whose keys may be stale locally (rule L5).
+    fn catch_up_for_new_requests(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         if self.arrived.is_empty() {
             return;
         }
@@ -310,7 +311,8 @@ impl Proposer {
         }
     }
 
-    /// Merges the chosen entries, executes the ready requests, and proposes the result.
+    /// Applies the chosen log entries, executes the ready requests, and proposes their deltas in an
+    /// `Accept` round.
     fn begin_accept(
         &mut self,
         cx: &mut NodeContext,
@@ -321,7 +323,8 @@ impl Proposer {
         if self.awaits_prefetch || (self.ready.is_empty() && !term.needs_round(cx.now)) {
             return Ok(());
         }
-        // All checks come first, because a write in the log cannot be rejected (rule L10).
+        // Run all checks first, because a write cannot be rejected once it is in the log (rule
+        // L10).
         let promised = cx.replica.promised(vnode);
         if promised > term.ballot() {
             return Err(RoundFailure::Preempted(promised));
@@ -350,7 +353,7 @@ impl Proposer {
             promised = promised.round,
             peer = cx
                 .duels
-                .rival(self.vnode, promised)
+                .competing_proposer(self.vnode, promised)
                 .map(|rival| cx.name_of(rival))
         );
         self.highest = self.highest.max(promised);
@@ -375,7 +378,7 @@ impl Proposer {
         }
     }
 
-    /// Ends the term, and rejects the requests that are not in the log.
+    /// Ends the proposer's term, and rejects the requests that are not in the Paxos log.
     fn resign(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, rejection: &Rejection) {
         log_failure!(
             cx,
@@ -393,7 +396,8 @@ impl Proposer {
         }
     }
 
-    /// Discards the log. Its writes have unknown outcomes, and all other requests are requeued.
+    /// Discards the Paxos log. Logged writes fail with an unknown outcome, and all other requests
+    /// are requeued.
     fn end_term(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         self.is_caught_up = false;
         let Some(term) = self.term.take() else {

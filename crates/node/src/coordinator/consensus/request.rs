@@ -16,7 +16,7 @@ use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::paths::consensus::needs_quorum_read;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
-use crate::coordinator::write::plan::{check_group, targets_of};
+use crate::coordinator::write::plan::{check_group, resolve_key_targets};
 use crate::coordinator::write::pre_read::READS_MAX;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{Coordinator, KeyRead, RequestKind};
@@ -25,22 +25,22 @@ use crate::small_map::SmallMap;
 /// The state of a get or write that waits for the proposer of its vnode.
 pub(crate) struct ConsensusState {
     pub(crate) request: Request,
-    /// One per key, resolved when the request arrived.
+    /// The request's targets, one per key, resolved when the request arrived.
     pub(super) targets: Vec<KeyTarget>,
     /// Whether the response needs a session token. Linearizability already implies the session
     /// guarantees.
     pub(super) is_in_session: bool,
-    /// Whether all other primaries have declined the request.
+    /// Whether all other primaries have declined the request, so that this node is the last resort.
     pub(super) is_last_resort: bool,
-    /// The term in which the latest quorum reads began.
+    /// The proposer term in which the request's latest quorum reads began.
     read_in: Option<Ballot>,
     /// The in-flight quorum reads, each with its key index.
     reads: SmallMap<RequestId, usize>,
     /// The index of the next key to read.
     next_read: usize,
-    /// The acceptor rejection that denied a round its majority while the request waited.
+    /// Why acceptors rejected a round, if one missed its majority while this request was waiting.
     pub(super) rejected_for: Option<QuorumFailureCause>,
-    /// `None` until the request is executed.
+    /// The request's result. `None` until the request is executed.
     pub(super) outcome: Option<ExecutionResult>,
 }
 
@@ -68,7 +68,7 @@ impl ConsensusState {
         }
     }
 
-    /// The response if the request ends without a majority (rule L10).
+    /// Builds the response for a request that did not reach a Paxos majority (rule L10).
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         let target = &self.targets[0];
         let replicas = target.policy.placement.readers(target.vnode.partition);
@@ -100,7 +100,7 @@ impl Coordinator {
         let is_in_session = req.session.is_some();
         let vnode = target.vnode;
         let targets = match &request {
-            Request::Write(write) => targets_of(cx, target, is_in_session, write)?,
+            Request::Write(write) => resolve_key_targets(cx, target, is_in_session, write)?,
             _ => vec![target],
         };
         check_group(targets.iter())?;
@@ -120,8 +120,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Starts quorum reads of a request's keys if it needs them, at most once per term. Returns
-    /// whether it did.
+    /// Starts quorum reads of a request's keys if it needs them, at most once per proposer term.
+    /// Returns whether any were started.
     pub(super) fn begin_catch_up_reads(
         &mut self,
         cx: &mut NodeContext,
@@ -159,7 +159,7 @@ impl Coordinator {
             }
             let requirements = QuorumRequirements::new(&target, &options, None).read();
             match requirements.and_then(|requirements| {
-                self.read(cx, request_cx, target, requirements, ReadPurpose::Write(id))
+                self.begin_read(cx, request_cx, target, requirements, ReadPurpose::Write(id))
             }) {
                 Ok(read) => {
                     if let Some(state) = self.consensus_state_mut(id) {
@@ -172,7 +172,7 @@ impl Coordinator {
     }
 
     /// Merges a completed quorum read into the local replica. This is safe because records contain
-    /// only chosen deltas.
+    /// only deltas that Paxos has chosen.
     pub(crate) fn on_catch_up_read(&mut self, cx: &mut NodeContext, read: KeyRead) {
         let id = read.parent;
         if read.log.is_some()
@@ -217,10 +217,10 @@ impl Coordinator {
     /// Fails a request that was executed on an outdated bucket generation.
     pub(super) fn fail_if_bucket_changed(&mut self, cx: &mut NodeContext, id: RequestId) {
         if let Some(state) = self.consensus_state_mut(id)
-            && let Some(rejection) = state
-                .targets
-                .iter()
-                .find_map(|target| cx.buckets.reject_stale(target.id, target.vnode.keyspace))
+            && let Some(rejection) = state.targets.iter().find_map(|target| {
+                cx.buckets
+                    .stale_bucket_rejection(target.id, target.vnode.keyspace)
+            })
         {
             state.rejected_for = Some(QuorumFailureCause::BucketDropped);
             if self.reset_after_term(cx, id) {

@@ -22,9 +22,11 @@ const AFTER_SILENCE: Backoff = Backoff::from_millis(400, 1_000);
 /// each retransmission, to avoid congesting slower links.
 const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
 
-/// The backoff factor and step limit for large logs. The longest timeout suits a 1 KB/s link. With
-/// a factor of 2, a round would transmit the log five times on a 5 KB/s link.
+/// The factor by which the transfer timeout of a large Paxos log grows after each timeout. The
+/// longest resulting timeout suits a 1 KB/s link. With a factor of 2, a round would transmit the
+/// log five times on a 5 KB/s link.
 const SILENCE_FACTOR: u32 = 10;
+/// How often the transfer timeout may grow by [`SILENCE_FACTOR`].
 const SILENCES_MAX: u32 = 2;
 
 /// The retry delay for acceptors that rejected the round but are needed for a majority.
@@ -48,7 +50,7 @@ impl From<Rejection> for RoundFailure {
     }
 }
 
-/// A round in flight.
+/// An in-flight Paxos round: a `Prepare` or an `Accept`, and its votes.
 #[derive(Debug)]
 pub(super) struct Round {
     id: RequestId,
@@ -64,8 +66,9 @@ pub(super) struct Round {
     in_flight: SmallMap<NodeId, u32>,
     /// When the request was last sent.
     sent_at: Time,
-    /// The reply deadline, and the number of timeouts so far with a large log.
+    /// The deadline for the acceptors' replies, after which the request is retransmitted.
     silent_at: Time,
+    /// The number of reply timeouts so far with a large log.
     silences: u32,
     /// The cause of the acceptors' rejections, if any.
     rejected_for: Option<QuorumFailureCause>,
@@ -167,7 +170,7 @@ impl Round {
         self.silent_at = now.after(AFTER_SILENCE.delay(self.resends) + transfer_time);
     }
 
-    /// The time allowed for the transfer of the log after this many timeouts.
+    /// The time allowed for transferring the Paxos log, after `silences` earlier timeouts.
     fn transfer_time(&self, silences: u32) -> Duration {
         SILENCE_PER_BYTE * self.log_bytes * SILENCE_FACTOR.pow(silences.min(SILENCES_MAX))
     }
@@ -258,13 +261,14 @@ impl Round {
                     cx.on_wrong_layout(from);
                 }
                 if let Rejection::BucketChanged(entry) = &rejection {
-                    // If the entry cannot be merged, the acceptor keeps rejecting.
+                    // Ignore errors: if the bucket entry cannot be merged, the acceptor keeps
+                    // rejecting the round.
                     let _ = cx.merge_entry((**entry).clone());
                     self.has_stale_bucket = true;
                 } else {
                     self.rejected_for = self
                         .rejected_for
-                        .max(Some(QuorumFailureCause::of(&rejection)));
+                        .max(Some(QuorumFailureCause::from_rejection(&rejection)));
                 }
                 self.in_flight.remove(&from);
             }
@@ -316,7 +320,7 @@ impl Round {
         {
             buckets.retain(|id| {
                 cx.buckets
-                    .reject_stale(*id, self.request.vnode.keyspace)
+                    .stale_bucket_rejection(*id, self.request.vnode.keyspace)
                     .is_none()
             });
         }

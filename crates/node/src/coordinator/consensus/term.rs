@@ -18,17 +18,18 @@ const TRUNCATE_AFTER: Duration = Duration::from_millis(250);
 /// The log size, in bytes, at which a round stops taking requests.
 const LOG_BYTES_MAX: usize = 256 << 10;
 
-/// The state of a proposer from its `Prepare` round on.
+/// A proposer's term: the period from a successful `Prepare` round during which it knows the
+/// vnode's entire Paxos log.
 #[derive(Debug)]
 pub(super) struct Term {
-    /// The first ballot. It identifies the term.
+    /// The term's first ballot, which identifies the term.
     id: Ballot,
     /// When the first ballot received a quorum of promises.
     began: Time,
     proposal: Proposal,
     /// The size of the log, in bytes.
     log_bytes: usize,
-    /// The number of entries at the start of the log that are chosen.
+    /// The length of the log prefix that Paxos has chosen, in entries.
     chosen: usize,
     /// The requests whose responses wait for the next successful round, and for the one after it.
     waiting: [Vec<RequestId>; 2],
@@ -82,12 +83,12 @@ impl Term {
         (self.proposal.sequence + 1).max(now_ms * 1_000)
     }
 
-    /// The entries that the next round merges.
+    /// Returns the chosen log entries, which the next round merges into the records.
     pub(super) fn chosen(&self) -> &[LogEntry] {
         &self.proposal.log[..self.chosen]
     }
 
-    /// Whether some entries are not known to be chosen.
+    /// Whether the log has entries that are not yet known to be chosen.
     pub(super) fn has_unchosen(&self) -> bool {
         self.chosen < self.proposal.log.len()
     }
@@ -115,7 +116,7 @@ impl Term {
     }
 
     /// Makes the next round confirm that this generation of a bucket is the latest (rule L7).
-    pub(super) fn use_bucket(&mut self, bucket: BucketId) {
+    pub(super) fn record_bucket_use(&mut self, bucket: BucketId) {
         self.used_buckets.insert(bucket);
     }
 

@@ -32,7 +32,7 @@ impl Coordinator {
         mut req: KeyRequest,
         begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
-        if !req.request.explains() {
+        if !req.request.wants_explanation() {
             return begin(self, cx, req);
         }
         let mut log = ExplainLog::for_request(cx, req.request_cx.began, &req.target, &req.request);

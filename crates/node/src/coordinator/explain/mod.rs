@@ -20,8 +20,8 @@ use crate::coordinator::read::state::ReplicaQuery;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::time::Time;
 
-/// The maximum number of dots per step, and of siblings per explanation. Merges can create more
-/// siblings than the limit for puts allows.
+/// The maximum number of dots listed per trace step, and of siblings per explanation. Merges can
+/// create more siblings than the limit for puts allows.
 const DOTS_MAX: usize = 256;
 
 /// The events of one request so far.
@@ -297,7 +297,7 @@ impl ExplainLog {
         self.add_step(now, node, StepKind::Voted, description);
     }
 
-    /// Adds a step without a record.
+    /// Adds a trace step that has no record attached.
     fn add_step(&mut self, now: Time, node: NodeId, kind: StepKind, description: &str) {
         self.push_step(now, node, kind, description, Vec::new(), 0);
     }
@@ -315,7 +315,7 @@ impl ExplainLog {
             node,
             kind,
             description,
-            dots_of(record),
+            format_live_dots(record),
             interval_count(record.tombstones()),
         );
     }
@@ -352,7 +352,7 @@ pub(crate) fn empty_trace(node: &str, region: &str) -> ReplicaTrace {
     }
 }
 
-fn dots_of(record: &Record) -> Vec<String> {
+fn format_live_dots(record: &Record) -> Vec<String> {
     let live = record.live().iter().take(DOTS_MAX);
     live.map(|s| s.range.dot.to_string()).collect()
 }

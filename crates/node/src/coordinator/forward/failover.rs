@@ -23,8 +23,8 @@ impl Coordinator {
         routing: RoutingConstraints,
         candidates: Vec<NodeId>,
     ) -> Result<(), Rejection> {
-        // Only cluster members are notified of new buckets, whose properties determine the replicas
-        // and the owner.
+        // Bucket properties determine the replicas and the write owner, but only cluster members
+        // are notified of new buckets. A non-member must therefore fetch the bucket table.
         if !cx.buckets.has_name_for(req.target.id)
             && cx.layouts.node(cx.config.me).is_none()
             && let Some(member) = candidates.first()
@@ -34,7 +34,7 @@ impl Coordinator {
         let mut request_cx = req.request_cx;
         let mut state = ForwardState::new(req.header, req.request, routing, candidates);
         let request = &state.request;
-        if request.explains()
+        if request.wants_explanation()
             && let Some((bucket, key)) = request.target()
         {
             // This explanation is needed only if no other node responds. A response from another
@@ -72,8 +72,8 @@ impl Coordinator {
             forward.next_candidate(|state| failover_candidates(cx, &state.request, state.routing))
         {
             if node == cx.config.me {
-                // Local coordination cannot fail over, so check up front whether this node should
-                // decline.
+                // A request that this node coordinates itself can no longer fail over, so check
+                // first whether this node should decline to propose it.
                 if forward.may_decline()
                     && let Some((bucket, key)) = forward.request.target()
                     && let Err(rejection @ (Rejection::Recovering(_) | Rejection::ClockSkew(_))) =
@@ -82,7 +82,7 @@ impl Coordinator {
                     forward.on_response(node, Response::Rejected(rejection));
                     continue;
                 }
-                self.coordinate_forwarded(cx, id);
+                self.coordinate_locally_after_failover(cx, id);
                 return true;
             }
             let peer = cx.peers.get_mut(&node);
@@ -125,7 +125,7 @@ impl Coordinator {
             rejection,
             Some(Response::Rejected(Rejection::LayoutMismatch { .. }))
         );
-        // The other layout may have reachable candidates.
+        // A candidate reported a different layout, which may contain reachable replicas.
         if let Some(node) = forward.has_other_layout
             && (is_wrong_layout || cx.is_up(node))
         {
@@ -154,7 +154,11 @@ impl Coordinator {
     }
 
     /// Coordinates a request locally after all better candidates rejected it or disconnected.
-    pub(crate) fn coordinate_forwarded(&mut self, cx: &mut NodeContext, id: RequestId) {
+    pub(crate) fn coordinate_locally_after_failover(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+    ) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
@@ -163,7 +167,7 @@ impl Coordinator {
         };
         let header = forward.header;
         let request = forward.request;
-        let id = self.wait(cx, state.request_cx, header, request, Stage::Forwarding);
+        let id = self.wait_in_stage(cx, state.request_cx, header, request, Stage::Forwarding);
         cx.enqueue(LocalMessage::Resume(id));
     }
 

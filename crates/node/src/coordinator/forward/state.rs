@@ -19,9 +19,9 @@ pub(crate) struct ForwardState {
     candidates: Vec<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
     rejected: Vec<NodeId>,
-    /// The rejecting nodes that may merely have declined to propose, after a Paxos duel
-    /// (`backed_off`) or because of clock skew (`skewed`).
+    /// The nodes whose rejection may only mean that they are backing off after a Paxos duel.
     backed_off: Vec<NodeId>,
+    /// The nodes that may only have declined to propose because of clock skew.
     skewed: Vec<NodeId>,
     /// The latest candidate's rejection, which is returned to the client if no other candidate
     /// remains.
@@ -32,13 +32,13 @@ pub(crate) struct ForwardState {
     hedge: Option<NodeId>,
     /// Whether hedging is finished: the request was hedged already, or must not be hedged.
     hedged: bool,
-    /// When the request was sent to `at`.
+    /// When the request was sent to the current coordinator.
     pub(crate) sent_at: Time,
     /// The hedge timer, if set.
     pub(crate) timer: Option<(Time, Timer)>,
     /// The disconnected nodes. A read may be retried on one that reconnects.
     disconnected: Vec<NodeId>,
-    /// The deadline for such a reconnect. Set once no other candidate is left.
+    /// The deadline for a disconnected node to reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
     /// Whether the request is waiting for newer layouts, because no candidate remains and one of
     /// them returned [`Rejection::LayoutMismatch`].
@@ -61,7 +61,7 @@ pub(crate) enum ForwardAction {
 }
 
 impl ForwardState {
-    /// Returns the current coordinators as a list.
+    /// Returns the current coordinator and the hedge target as a list.
     pub(crate) fn contacted(&self) -> Vec<NodeId> {
         self.at.into_iter().chain(self.hedge).collect()
     }
@@ -129,10 +129,11 @@ impl ForwardState {
         self.at
     }
 
-    /// Makes the nodes that declined to propose candidates again. Returns whether there are any.
+    /// Restores the nodes that declined to act as Paxos proposer to the candidate list. Returns
+    /// whether there are any.
     pub(crate) fn begin_last_resort(&mut self) -> bool {
-        // Try skewed nodes last: a duel only costs time, but a skewed clock can expire values
-        // early.
+        // Try nodes with clock skew last: a Paxos duel only costs time, but a skewed clock can
+        // expire values early.
         self.candidates.append(&mut self.backed_off);
         self.candidates.append(&mut self.skewed);
         self.header.is_last_resort |= !self.candidates.is_empty();
@@ -209,7 +210,7 @@ impl ForwardState {
         // An overloaded node sheds only some exclusive writes. Failing these over would let
         // conflicting writes succeed on two nodes.
         let is_final =
-            self.routing.needs_owner && rejection_in(&response) == Some(Rejection::Overloaded);
+            self.routing.needs_owner && extract_rejection(&response) == Some(Rejection::Overloaded);
         let may_continue = !is_final
             && (response.may_succeed_elsewhere()
                 || (has_two_coordinators && has_lost_replicas(&response)));
@@ -224,7 +225,7 @@ impl ForwardState {
         }
         self.rejected.push(node);
         if self.may_decline() {
-            match rejection_in(&response) {
+            match extract_rejection(&response) {
                 Some(Rejection::Recovering(_)) => self.backed_off.push(node),
                 Some(Rejection::ClockSkew(_)) => self.skewed.push(node),
                 _ => {}
@@ -283,10 +284,10 @@ impl ForwardState {
 }
 
 /// The rejection in a coordinator's response, if any.
-fn rejection_in(response: &Response) -> Option<Rejection> {
+fn extract_rejection(response: &Response) -> Option<Rejection> {
     match response {
         Response::Rejected(rejection) => Some(rejection.clone()),
-        Response::Explained(explained) => rejection_in(&explained.response().ok()?),
+        Response::Explained(explained) => extract_rejection(&explained.response().ok()?),
         _ => None,
     }
 }

@@ -32,13 +32,14 @@ pub(crate) struct MergedPages {
 
 impl MergedPages {
     /// Prepares to merge the pages of all partitions. The merged page is cut short if the records
-    /// have too many items to merge in one event loop step.
+    /// have too many items to merge in one event loop iteration.
     pub(crate) fn new<'a>(range: &KeyRange, pages: impl Iterator<Item = &'a ReplicaPage>) -> Self {
         let mut entries: Vec<&ScanEntry> = pages.flat_map(|page| &page.scanned.entries).collect();
         entries.sort_unstable_by(|a, b| range.order(&a.key, &b.key));
         let mut items = 0;
         let last = entries.into_iter().find(|entry| {
-            // The key limit bounds the work for plain values.
+            // Count only values beyond a record's first, because the key limit already bounds the
+            // work for single-value records.
             items += Record::decode_value_count(&entry.record).saturating_sub(1);
             items > STEP_ITEMS_MAX
         });
@@ -82,7 +83,7 @@ impl MergedPages {
                 continue;
             }
             let mut entry = match replica_entries[0] {
-                // Usually all replicas have the same values.
+                // Fast path: usually all replicas have the same values.
                 Some(first)
                     if replica_entries
                         .iter()

@@ -29,7 +29,7 @@ use crate::replica::units::rejected;
 use crate::time::Time;
 
 /// The limit on the value bytes of a large page while the node is serving other requests. A page is
-/// merged and encoded in one event loop step, which delays those requests.
+/// merged and encoded in one event loop iteration, which delays those requests.
 const BUSY_PAGE_BYTES_MAX: usize = 512 << 10;
 
 /// A listing restarts with a higher scan limit only if its remaining time exceeds its elapsed time
@@ -40,8 +40,8 @@ impl Coordinator {
     // ---- The coordinator ----
 
     /// Starts a listing. Listings are never forwarded, because no node has all keys of a bucket.
-    /// `change` is the bucket change whose emptiness check this is, or `None` for a client's
-    /// listing.
+    /// `change` is set if the listing checks that a bucket is empty before that bucket change, and
+    /// is `None` for a client's listing.
     pub(crate) fn begin_list(
         &mut self,
         cx: &mut NodeContext,
@@ -50,11 +50,11 @@ impl Coordinator {
         change: Option<(BucketRequest, u32)>,
     ) -> Result<(), Rejection> {
         validation::check_list(&list)?;
-        cx.buckets.check_superseded(&list.bucket)?;
+        cx.buckets.check_superseded_exists(&list.bucket)?;
         let now = request_cx.began;
         let (bucket, policy) = cx.buckets.resolve(&list.bucket);
         policy.placement.check_readable(&list.bucket)?;
-        let range = range_of(&list);
+        let range = listing_key_range(&list);
         if range.is_empty() {
             self.send_response(cx, request_cx, Response::Listed(Listing::default()));
             return Ok(());
@@ -172,7 +172,7 @@ impl Coordinator {
         let merged = list.merge_pages(now_ms);
         let bucket = list.query.list.bucket.clone();
         let grouping = list.query.grouping.clone();
-        let page = list.page(|key| {
+        let page = list.assemble_page(|key| {
             let (name, group) =
                 grouping.partition_key(SupersededGenerations::bucket_of(&bucket), key);
             cx.layouts.partition_of(name, &group)
@@ -190,8 +190,8 @@ impl Coordinator {
         // After a drop, the response would contain values of the old generation with contexts for
         // the new one.
         let stale = match SupersededGenerations::parse_name(&bucket) {
-            Some(_) => cx.buckets.reject_dropped(bucket_id, keyspace),
-            None => cx.buckets.reject_stale(bucket_id, keyspace),
+            Some(_) => cx.buckets.dropped_bucket_rejection(bucket_id, keyspace),
+            None => cx.buckets.stale_bucket_rejection(bucket_id, keyspace),
         };
         if let Some(rejection) = stale {
             return self.finish(cx, id, Response::Rejected(rejection));
@@ -274,7 +274,7 @@ impl Coordinator {
         };
         for node_scan in scans {
             let node = node_scan.node;
-            let range = list.range_of(&node_scan);
+            let range = list.scan_key_range(&node_scan);
             let request = ReplicaRequest::Scan(ScanRequest {
                 keyspace: list.query.keyspace,
                 bucket: list.query.id,
@@ -315,7 +315,7 @@ impl Coordinator {
     }
 
     /// Continues a listing after a scan. `reply` is `None` if the node disconnected.
-    pub(crate) fn on_scanned(
+    pub(crate) fn on_scan_reply(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
@@ -357,7 +357,7 @@ impl Coordinator {
                 let target = cx.target(bucket, &listed.key);
                 match self.visible_state(cx, &target, options, &record, now_ms) {
                     Ok(KeyResponse::Found(content)) => listing.contents.push(content),
-                    // The values have expired since they were read.
+                    // Skip the key, because its values have expired since they were read.
                     Ok(_) => continue,
                     Err(rejection) => return Response::Rejected(rejection),
                 }
@@ -378,13 +378,13 @@ impl Coordinator {
         deadline: Time,
         scan: &ScanRequest,
     ) {
-        let result = self.scan_job(cx, scan).and_then(|mut job| {
-            // A single-group page is cheap, so it runs immediately unless its rows must be
+        let result = self.create_scan_job(cx, scan).and_then(|mut job| {
+            // Scanning a single key group is cheap, so it runs immediately unless its rows must be
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
             if job.may_begin_immediately()
                 && !cx.replica.has_slow_reads()
-                && let Some(reply) = job.slice(&mut cx.replica, units)
+                && let Some(reply) = job.run_next_slice(&mut cx.replica, units)
             {
                 cx.reply_when_written(waiter, reply);
                 return Ok(());
@@ -401,11 +401,17 @@ impl Coordinator {
     }
 
     /// Validates a scan request and creates its job.
-    fn scan_job(&mut self, cx: &mut NodeContext, scan: &ScanRequest) -> Result<ScanJob, Rejection> {
+    fn create_scan_job(
+        &mut self,
+        cx: &mut NodeContext,
+        scan: &ScanRequest,
+    ) -> Result<ScanJob, Rejection> {
         let stale = if scan.superseded {
-            cx.buckets.reject_dropped(scan.bucket, scan.keyspace)
+            cx.buckets
+                .dropped_bucket_rejection(scan.bucket, scan.keyspace)
         } else {
-            cx.buckets.reject_stale(scan.bucket, scan.keyspace)
+            cx.buckets
+                .stale_bucket_rejection(scan.bucket, scan.keyspace)
         };
         if let Some(rejection) = stale {
             return Err(rejection);
@@ -429,7 +435,7 @@ impl Coordinator {
             // The first scan ignores keys marked as corrupt. With `r` above 1, other replicas are
             // queried too, and if they disagree the rescan rejects such keys. With `r=1`, a listing
             // may miss keys anyway.
-            cx.replica.check(Permission::to_read(scan.strict), vnode)?;
+            cx.replica.check(Permission::for_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {
                 cx.replica.check_range(vnode, scan)?;
             }
@@ -444,7 +450,7 @@ impl Coordinator {
 }
 
 /// The keys that a listing may contain.
-fn range_of(list: &ListRequest) -> KeyRange {
+fn listing_key_range(list: &ListRequest) -> KeyRange {
     let prefix = list.prefix.as_bytes();
     let start = list.start.as_deref().unwrap_or_default().as_bytes();
     let end = list.end.as_ref().map(|end| end.as_bytes().to_vec());
@@ -463,7 +469,7 @@ fn range_of(list: &ListRequest) -> KeyRange {
     }
 }
 
-/// Returns the start of `range` if all its keys belong to one group, and `None` otherwise.
+/// Returns the start of `range` if all its keys belong to one key group, and `None` otherwise.
 fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &KeyGrouping) -> Option<&'a str> {
     let from = str::from_utf8(&range.from).ok()?;
     let end = prefix_end(grouping.group_prefix(from)?.as_bytes())?;

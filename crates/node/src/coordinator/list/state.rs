@@ -53,8 +53,8 @@ struct PartitionScan {
     progress: SmallMap<NodeId, ScanProgress>,
     /// The replica from which full records were requested. Cleared if its scan fails.
     sends_records: Option<NodeId>,
-    /// The page's keys in this partition, set if the replicas disagreed. The partition is then
-    /// rescanned, and all replicas return full records.
+    /// This partition's keys in the page, set if its replicas disagreed. The partition is then
+    /// *disputed*: it is rescanned, and all replicas return full records.
     disputed: Option<Vec<Bytes>>,
     /// The number of rescans so far.
     rescans: u32,
@@ -136,15 +136,16 @@ struct ScanResponse {
     upto: Option<Bytes>,
 }
 
-/// A scan of some partitions on one node. A disputed partition is always scanned alone.
+/// A scan of some partitions on one node. A partition whose replicas disagreed is always scanned
+/// alone.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodeScan {
     pub(crate) node: NodeId,
-    /// Whether the node returns its records.
+    /// Whether the node returns full records in addition to keys and digests.
     pub(crate) records: bool,
     /// The partitions to scan, as indexes into the listing's partitions.
     pub(crate) parts: Vec<usize>,
-    /// For a disputed partition: its keys in the page.
+    /// In a rescan after a digest mismatch, the partition's keys that earlier scans found.
     pub(crate) listed: Vec<Bytes>,
 }
 
@@ -180,12 +181,13 @@ pub(crate) struct PageRepair {
 #[derive(Debug)]
 pub(crate) struct ListState {
     pub(crate) query: ListQuery,
-    /// The bucket change whose emptiness check this is, and the generation being checked. `None`
-    /// for a client's listing.
+    /// If this listing checks that a bucket is empty: the pending bucket change, and the generation
+    /// being checked. `None` for a client's listing.
     pub(crate) change: Option<(BucketRequest, u32)>,
     parts: Vec<PartitionScan>,
     responses: Vec<ScanResponse>,
-    /// The rescan responses for disputed partitions, each with its index in `parts`.
+    /// The responses to rescans after a digest mismatch, each with its partition's index in
+    /// `parts`.
     pages: Vec<(usize, ReplicaPage)>,
     /// The in-flight scans, by message id.
     scans: BTreeMap<RequestId, NodeScan>,
@@ -206,7 +208,7 @@ impl ListState {
         parts: impl Iterator<Item = (Partition, QuorumSpec, Vec<NodeId>)>,
     ) -> Self {
         let parts = parts.map(|(partition, needed, mut candidates)| {
-            candidates.retain(|node| needed.counts(*node));
+            candidates.retain(|node| needed.counts_towards_quorum(*node));
             PartitionScan {
                 partition,
                 needed,
@@ -305,7 +307,7 @@ impl ListState {
     }
 
     /// Returns the key range of a scan. A rescan stops at the page's last key.
-    pub(crate) fn range_of(&self, scan: &NodeScan) -> KeyRange {
+    pub(crate) fn scan_key_range(&self, scan: &NodeScan) -> KeyRange {
         let range = self.query.range.clone();
         match &self.ends_at {
             Some(last) if !scan.listed.is_empty() => range.up_to(last),
@@ -406,7 +408,7 @@ impl ListState {
 
     /// Builds the page from the responses. Call this once the quorum is reached. If replicas
     /// disagree, the state then expects further scans.
-    pub(crate) fn page(&mut self, partition_of: impl Fn(&str) -> Partition) -> Page {
+    pub(crate) fn assemble_page(&mut self, partition_of: impl Fn(&str) -> Partition) -> Page {
         let range = self.query.range.clone();
         let horizons = self
             .responses
@@ -529,7 +531,7 @@ impl ListState {
 
     /// Merges each disputed partition's pages into a response, and returns the repairs. Call this
     /// once the quorum is reached. Pages that differ in new keys are recorded unmerged, so that
-    /// [`ListState::page`] detects the mismatch.
+    /// [`ListState::assemble_page`] detects the mismatch.
     ///
     /// # Errors
     /// If a record cannot be decoded.
@@ -585,7 +587,7 @@ impl ListState {
     }
 
     /// The scans that are in flight at a node.
-    pub(crate) fn scans_at(&self, node: NodeId) -> Vec<RequestId> {
+    pub(crate) fn scans_in_flight_to(&self, node: NodeId) -> Vec<RequestId> {
         let scans = self.scans.iter().filter(|(_, scan)| scan.node == node);
         scans.map(|(id, _)| *id).collect()
     }
@@ -596,7 +598,8 @@ impl ListState {
             return Response::Rejected(Rejection::BucketChanged(entry.clone()));
         }
         if let Some(next) = &self.empty_page_next {
-            // Only the restarted scans have failed, so the empty page is still a valid response.
+            // The listing was restarted after an empty page. Only the new scans have failed, so
+            // that page is still a valid response.
             return Response::Listed(Listing {
                 next: Some(next.clone()),
                 ..Listing::default()

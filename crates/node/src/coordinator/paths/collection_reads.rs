@@ -12,7 +12,7 @@ use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::Locality;
-use crate::coordinator::operations::purpose_of;
+use crate::coordinator::operations::decode_read_purpose;
 use crate::coordinator::paths::owner_selection;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::replica::rows::KeyRef;
@@ -38,14 +38,14 @@ pub(super) fn owner_for_read(cx: &mut NodeContext, req: &KeyRequest) -> Option<N
         return None;
     }
     let owner = regional_owner(cx, target).filter(|owner| !cx.is_stalled(*owner))?;
-    let Ok(ReadPurpose::Commands(commands)) = purpose_of(get, target) else {
+    let Ok(ReadPurpose::Commands(commands)) = decode_read_purpose(get, target) else {
         return None;
     };
     let rules = target.policy.rules();
     let bytes_max = cx.config.limits.value_bytes_max;
     let replies = cx
         .replica
-        .speculate(key, rules, &commands, bytes_max, |bytes| {
+        .run_speculative_read(key, rules, &commands, bytes_max, |bytes| {
             check_response_bytes(bytes, Some(OWNER_REPLY_BYTES_MAX))
         })?;
     replies.result.is_ok().then_some(owner)

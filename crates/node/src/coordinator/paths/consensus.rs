@@ -10,10 +10,10 @@ use quorate_ring::NodeId;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
+use crate::coordinator::destination::{Destination, RoutingConstraints, choose_destination};
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::Locality;
-use crate::coordinator::ownership::ownership_of;
+use crate::coordinator::ownership::required_ownership;
 use crate::coordinator::paths::owner;
 use crate::coordinator::paths::owner_selection::{self, OwnerSelectionCriteria};
 use crate::coordinator::prefetch::wait_for_records;
@@ -30,9 +30,9 @@ impl Coordinator {
             let reason = "sloppy=true is not supported in a linearizable bucket; remove the option";
             return Err(Rejection::InvalidArgument(reason.to_owned()));
         }
-        req.target.origin = owner::origin(&req);
+        req.target.origin = owner::required_remote_origin(&req);
         let locality = owner::locality(cx, &req);
-        match destination(cx, &req, locality, || candidates(cx, &req.target, locality))? {
+        match choose_destination(cx, &req, locality, || candidates(cx, &req.target, locality))? {
             Destination::Local => self.coordinate_as_proposer(cx, req),
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::proposer(locality), nodes)
@@ -47,7 +47,8 @@ impl Coordinator {
         req: KeyRequest,
     ) -> Result<(), Rejection> {
         cx.check_may_propose(req.target.vnode)?;
-        // For a request from a local client, this node has already tried the better replicas.
+        // Check only forwarded requests. For a local client's request, this node has already tried
+        // the preferred replicas.
         if let Some(sender) = req.forwarded_by() {
             cx.check_owner_space(req.target.vnode)?;
             check_owner_health(cx, &req, sender)?;
@@ -58,7 +59,7 @@ impl Coordinator {
         if let Some(wait) = wait_for_records(cx, &req) {
             return self.park(cx, req, wait);
         }
-        let ownership = Some(ownership_of(&req.target));
+        let ownership = Some(required_ownership(&req.target));
         self.run_serialized(cx, req, ownership, |this, cx, req| {
             this.with_explain(cx, req, Self::begin_consensus)
         })
@@ -93,7 +94,7 @@ pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Localit
     let should_propose = cx.check_should_propose(target.vnode).is_ok();
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: should_propose && owner_selection::is_eligible(cx, target),
-        // A Paxos majority may span regions.
+        // A Paxos majority may span regions, so the proposer's region needs no majority of its own.
         needs_regional_quorum: false,
     };
     criteria.rank(cx, target, locality)

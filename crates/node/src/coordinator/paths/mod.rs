@@ -25,7 +25,7 @@ use quorate_ring::NodeId;
 use crate::cluster::buckets::BucketPolicy;
 use crate::context::NodeContext;
 use crate::coordinator::destination::RoutingConstraints;
-use crate::coordinator::operations::{DecodedOperations, operations_of};
+use crate::coordinator::operations::{DecodedOperations, decode_request_operations};
 
 /// How a request is ordered relative to concurrent requests for the same key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,7 +82,8 @@ pub(crate) fn failover_candidates(
     if !constraints.needs_owner {
         return quorum::candidates(cx, request, &target, locality);
     }
-    let operations = operations_of(request).expect("they were decoded before forwarding");
+    let operations =
+        decode_request_operations(request).expect("they were decoded before forwarding");
     match classify(request, &operations, &target.policy) {
         RequestClass::Consensus => consensus::candidates(cx, &target, locality),
         RequestClass::OwnerSerialized | RequestClass::Quorum => {

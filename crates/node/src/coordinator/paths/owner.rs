@@ -11,10 +11,10 @@ use quorate_protocol::{Action, Condition, OwnershipId, Rejection, Request};
 use crate::cluster::target::{KeyTarget, RemoteOrigin};
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
+use crate::coordinator::destination::{Destination, RoutingConstraints, choose_destination};
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
-use crate::coordinator::ownership::ownership_of;
+use crate::coordinator::ownership::required_ownership;
 use crate::coordinator::paths::{owner_selection, quorum};
 use crate::coordinator::prefetch::wait_for_write;
 use crate::coordinator::reservations::ReservationDecision;
@@ -29,9 +29,9 @@ impl Coordinator {
         cx: &mut NodeContext,
         mut req: KeyRequest,
     ) -> Result<(), Rejection> {
-        req.target.origin = origin(&req);
+        req.target.origin = required_remote_origin(&req);
         let locality = locality(cx, &req);
-        match destination(cx, &req, locality, || {
+        match choose_destination(cx, &req, locality, || {
             owner_selection::candidates(cx, &req.target, locality)
         })? {
             Destination::Local => self.coordinate_as_owner(cx, req),
@@ -60,10 +60,13 @@ impl Coordinator {
             return self.park(cx, req, wait);
         }
         if !req.target.policy.local_conditions {
-            req.target.homes = Some(cx.other_homes(&req.target));
+            req.target.homes = Some(cx.other_home_regions(&req.target));
         }
         // The read of a read-modify-write needs no ownership, because its write is conditional.
-        let ownership = req.request.is_write().then(|| ownership_of(&req.target));
+        let ownership = req
+            .request
+            .is_write()
+            .then(|| required_ownership(&req.target));
         self.run_serialized(cx, req, ownership, |this, cx, req| {
             this.coordinate(cx, req, read_before_write)
         })
@@ -84,10 +87,11 @@ impl Coordinator {
         {
             check_may_own(cx, &req)?;
             let stage = Stage::Ownership(ownership);
-            self.wait(cx, req.request_cx, req.header, req.request, stage);
+            self.wait_in_stage(cx, req.request_cx, req.header, req.request, stage);
             return Ok(());
         }
-        let decision = self.reserve(cx, &req.target, &req.request, req.request_cx.deadline);
+        let decision =
+            self.check_or_reserve_group(cx, &req.target, &req.request, req.request_cx.deadline);
         if decision == ReservationDecision::Blocked {
             self.wait_for_reservation(cx, req);
             return Ok(());
@@ -101,8 +105,9 @@ impl Coordinator {
     }
 }
 
-/// The read-before-write rule. It matches the quorum path's, except for two cases in which the
-/// owner can rely on its local record.
+/// Decides whether an owner-serialized write needs a quorum read first. The rule is that of
+/// ordinary quorum writes, except for two cases in which the write owner can rely on its local
+/// record.
 fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyMutation) -> ReadBeforeWrite {
     let kind = target.policy.values;
     match key.condition {
@@ -115,14 +120,15 @@ fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyMutation) ->
     }
 }
 
-/// Redis commands run on the owner's local record without a read, unless the replica is incomplete
-/// or may be stale.
+/// Decides whether Redis commands need a quorum read first. They run on the write owner's local
+/// record without one, unless the replica is incomplete or may be stale.
 fn read_before_commands(
     cx: &NodeContext,
     target: &KeyTarget,
     key: &KeyMutation,
 ) -> ReadBeforeWrite {
-    // Read-only commands are not replicated, so nothing else would notice a second owner.
+    // Read-only commands are not replicated, so only a quorum read would reveal the writes of a
+    // second owner that this node cannot reach.
     let may_be_stale = cx.may_miss_exclusive_writes(target)
         || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
     if !is_blind(key) && (may_be_stale || !cx.has_readable_replica(target.vnode)) {
@@ -135,10 +141,10 @@ fn read_before_commands(
     }
 }
 
-/// In a bucket with siblings, a stale comparison loses no data: a value that the owner has missed
-/// survives as a sibling.
+/// Decides whether a compare-and-set needs a quorum read first. In a bucket with siblings, a stale
+/// comparison loses no data: a value that the write owner has missed survives as a sibling.
 fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBeforeWrite {
-    if target.is_away_from_home() || !cx.has_readable_replica(target.vnode) {
+    if target.is_owner_outside_home_region() || !cx.has_readable_replica(target.vnode) {
         ReadBeforeWrite::Required
     } else if cx.may_miss_exclusive_writes(target) {
         ReadBeforeWrite::BestEffort
@@ -166,10 +172,11 @@ fn has_unreachable_replica_in_region(cx: &NodeContext, target: &KeyTarget) -> bo
         })
 }
 
-/// With `local_conditions`, each region has its own owner. Otherwise one owner serves all regions.
+/// Returns whether the request must stay in this region. With `local_conditions`, each region has
+/// its own write owner. Otherwise one owner serves all regions.
 pub(super) fn locality(cx: &NodeContext, req: &KeyRequest) -> Locality {
     if req.target.policy.local_conditions {
-        Locality::of(cx, req, |_, _| true).max(Locality::PreferLocal)
+        Locality::for_request(cx, req, |_, _| true).max(Locality::PreferLocal)
     } else {
         Locality::Any
     }
@@ -178,7 +185,7 @@ pub(super) fn locality(cx: &NodeContext, req: &KeyRequest) -> Locality {
 /// Returns the remote region whose quorum the request needs in addition to the owner's. A
 /// conditional write uses only the owner's local quorum. A Redis write also needs the quorum of its
 /// origin region, because its client expects to read the write afterwards.
-pub(super) fn origin(req: &KeyRequest) -> Option<RemoteOrigin> {
+pub(super) fn required_remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
     if !req.target.policy.values.is_exclusive {
         return None;
     }
@@ -193,7 +200,7 @@ pub(super) fn origin(req: &KeyRequest) -> Option<RemoteOrigin> {
 /// move needlessly.
 fn check_may_own(cx: &NodeContext, req: &KeyRequest) -> Result<(), Rejection> {
     if cx.replica.is_full() && may_add_data(req) {
-        cx.replica.check_space_in(req.target.id)?;
+        cx.replica.check_space_for_bucket(req.target.id)?;
     }
     if req.target.policy.values.owner_needs_accurate_clock() {
         cx.check_clock()?;

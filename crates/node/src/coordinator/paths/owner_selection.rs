@@ -8,7 +8,7 @@ use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::locality::Locality;
 
-/// The reachable replicas that can be the owner, best first.
+/// Returns the reachable replicas that can be the write owner, best first.
 pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: is_eligible(cx, target),
@@ -17,7 +17,7 @@ pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Localit
     criteria.rank(cx, target, locality)
 }
 
-/// Whether this node can serve as the owner. A slow disk does not disqualify it: only some
+/// Whether this node can serve as the write owner. A slow disk does not disqualify it: only some
 /// writes are rejected then, so ownership would flap.
 pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
     cx.may(permission_to_coordinate(target.id))
@@ -26,7 +26,8 @@ pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
             || cx.clock_state() == ClockState::Synchronized)
 }
 
-/// The path-specific inputs to owner selection.
+/// The criteria for choosing a write owner, which differ between owner-serialized and consensus
+/// requests.
 pub(super) struct OwnerSelectionCriteria {
     /// If false, this node ranks itself behind the other replicas of equal health.
     pub(super) is_self_eligible: bool,

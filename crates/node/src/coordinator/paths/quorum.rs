@@ -10,10 +10,10 @@ use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::Coordinator;
-use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
+use crate::coordinator::destination::{Destination, RoutingConstraints, choose_destination};
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
-use crate::coordinator::operations::purpose_of;
+use crate::coordinator::operations::decode_read_purpose;
 use crate::coordinator::paths::collection_reads;
 use crate::coordinator::prefetch::wait_for_write;
 use crate::coordinator::requirements::QuorumRequirements;
@@ -29,9 +29,9 @@ impl Coordinator {
         mut req: KeyRequest,
     ) -> Result<(), Rejection> {
         req.target.origin = remote_origin(&req);
-        let locality = Locality::of(cx, &req, may_need_read_quorum);
+        let locality = Locality::for_request(cx, &req, may_need_read_quorum);
         let constraints = RoutingConstraints::any_replica(locality);
-        match destination(cx, &req, locality, || {
+        match choose_destination(cx, &req, locality, || {
             candidates(cx, &req.request, &req.target, locality)
         })? {
             Destination::Local => {
@@ -63,8 +63,8 @@ impl Coordinator {
                 let quorums =
                     QuorumRequirements::new(&req.target, &get.options, req.session.as_ref());
                 let requirements = quorums.read()?;
-                let purpose = purpose_of(&get, &req.target)?;
-                this.read(cx, req.request_cx, req.target, requirements, purpose)
+                let purpose = decode_read_purpose(&get, &req.target)?;
+                this.begin_read(cx, req.request_cx, req.target, requirements, purpose)
                     .map(drop)
             }
             Request::Write(write) => {
@@ -98,7 +98,7 @@ impl Coordinator {
     }
 }
 
-/// The read-before-write rule: read if the write depends on the stored value.
+/// Decides whether a write needs a quorum read first. It does if it depends on the stored value.
 ///
 /// A put without a context replaces the siblings that its coordinator has (rule R17), so a stale
 /// coordinator tries to catch up first.
@@ -184,7 +184,7 @@ pub(super) fn candidates(
 fn can_serve_locally(cx: &NodeContext, request: &Request, target: &KeyTarget) -> bool {
     let returns_body = request.options().is_some_and(|options| options.return_body);
     cx.may(permission_to_coordinate(target.id))
-        && (!request.is_write() || cx.replica.check_space_in(target.id).is_ok())
+        && (!request.is_write() || cx.replica.check_space_for_bucket(target.id).is_ok())
         && (!returns_body || cx.replica.may(Permission::ServeQuorumReads, target.vnode))
 }
 

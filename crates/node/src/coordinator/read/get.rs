@@ -28,7 +28,7 @@ use crate::time::Time;
 
 impl Coordinator {
     /// Starts a quorum read of a key.
-    pub(crate) fn read(
+    pub(crate) fn begin_read(
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
@@ -53,10 +53,10 @@ impl Coordinator {
         if sloppy {
             allow_fallbacks(cx, &mut state);
         }
-        // Sessions and explanations need the records themselves.
+        // Session guarantees and query traces need full records, so they skip the cache shortcuts.
         if state.requirements.session.is_none() && request_cx.explain_log.is_none() {
-            state.speculative = speculate(cx, &state);
-            state.local_copy = local_copy(cx, &state);
+            state.speculative = speculative_replies(cx, &state);
+            state.local_copy = load_local_copy(cx, &state);
         }
         let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);
@@ -193,7 +193,7 @@ impl Coordinator {
         }
     }
 
-    /// Counts a replica's reply. `repeats` identifies the query that it responds to.
+    /// Counts a replica's reply. `repeats` is the repeat count of the query that it responds to.
     pub(crate) fn on_read_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -292,7 +292,7 @@ impl Coordinator {
                 parent,
                 read: id,
                 found: Ok(KeyReadResult {
-                    holders: read.holders_of(&record),
+                    holders: read.primaries_holding(&record),
                     record,
                     replicas_agree,
                     has_primary: read.has_primary(),
@@ -311,7 +311,7 @@ impl Coordinator {
         if let Some(session) = session
             && !matches!(response, Response::Rejected(_))
         {
-            let session = read.session_after(session, &outcome.record, now_ms);
+            let session = read.updated_session(session, &outcome.record, now_ms);
             let options = &read.requirements.options;
             response = self.wrap_in_session(cx, &read.target, options, &session, &response);
         }
@@ -320,17 +320,20 @@ impl Coordinator {
 }
 
 /// Computes the result of a read from the record cache, if its purpose allows that.
-fn speculate(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplies> {
+fn speculative_replies(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplies> {
     let target = &read.target;
     let key = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
     match &read.purpose {
         ReadPurpose::Commands(commands) => {
             let bytes_max = cx.config.limits.value_bytes_max;
             let limit = read.requirements.options.response_bytes_max;
-            cx.replica
-                .speculate(key, target.policy.rules(), commands, bytes_max, |bytes| {
-                    check_response_bytes(bytes, limit)
-                })
+            cx.replica.run_speculative_read(
+                key,
+                target.policy.rules(),
+                commands,
+                bytes_max,
+                |bytes| check_response_bytes(bytes, limit),
+            )
         }
         ReadPurpose::FreshnessCheck(_) => Some(SpeculativeReplies {
             digest: cx.replica.cached_digest(key)?,
@@ -342,7 +345,7 @@ fn speculate(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplie
 
 /// Loads the local record for the pre-read of a collection, which would otherwise transfer all its
 /// items from each replica.
-fn local_copy(cx: &mut NodeContext, read: &ReadState) -> Option<LocalCopy> {
+fn load_local_copy(cx: &mut NodeContext, read: &ReadState) -> Option<LocalCopy> {
     let target = &read.target;
     if !matches!(read.purpose, ReadPurpose::Write(_))
         || !target.policy.values.has_items

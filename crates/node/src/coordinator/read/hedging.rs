@@ -39,31 +39,31 @@ const PROBE_SHARE: u32 = 32;
 /// The budget for hedges, and the number of reads since the last probe.
 #[derive(Debug)]
 pub(crate) struct HedgeBudget {
-    /// The budget. A hedge costs [`PRICE`].
+    /// The tokens available for hedged requests. One hedge costs [`PRICE`].
     budget: u64,
-    /// Reads since the last probe.
+    /// The number of reads since the last latency probe.
     unprobed: u32,
 }
 
 impl HedgeBudget {
     pub(crate) fn new(limits: &Limits) -> Self {
         HedgeBudget {
-            budget: HedgeBudget::burst(limits),
+            budget: HedgeBudget::burst_limit(limits),
             unprobed: 0,
         }
     }
 
-    fn burst(limits: &Limits) -> u64 {
+    fn burst_limit(limits: &Limits) -> u64 {
         match limits.hedge_percent {
             0 => 0,
             _ => u64::from(limits.hedge_burst) * PRICE,
         }
     }
 
-    /// Deposits one request's contribution.
+    /// Adds one request's share of tokens to the hedge budget, up to the burst limit.
     pub(crate) fn deposit(&mut self, limits: &Limits) {
         let balance = self.budget.saturating_add(limits.hedge_percent.into());
-        self.budget = balance.min(HedgeBudget::burst(limits));
+        self.budget = balance.min(HedgeBudget::burst_limit(limits));
     }
 
     /// Withdraws the cost of a hedge. Returns false if the budget is too low.
@@ -87,7 +87,7 @@ impl Coordinator {
             && let Some(node) = self.node_to_probe(cx, read.untried_candidates())
         {
             let target = read.target.clone();
-            self.probe(cx, node, &target);
+            self.send_latency_probe(cx, node, &target);
         }
         self.set_read_timer(cx, id);
     }
@@ -168,7 +168,7 @@ impl Coordinator {
         if overdue.is_empty() {
             return;
         }
-        // An unresponsive replica would not help.
+        // Skip unresponsive replicas, because a hedge to one would not speed up the read.
         let substitute = cx
             .rank_nodes(read.untried_candidates().iter().copied(), RpcKind::Read)
             .into_iter()
@@ -276,7 +276,7 @@ impl Coordinator {
         cx.emit(Event::HedgeSent);
     }
 
-    /// The first of these nodes that is due for a probe.
+    /// Returns the first of these nodes that is due for a latency probe.
     fn node_to_probe(&self, cx: &NodeContext, others: &[NodeId]) -> Option<NodeId> {
         let now = cx.now;
         others.iter().copied().find(|node| {
@@ -286,7 +286,7 @@ impl Coordinator {
         })
     }
 
-    fn probe(&mut self, cx: &mut NodeContext, node: NodeId, target: &KeyTarget) {
+    fn send_latency_probe(&mut self, cx: &mut NodeContext, node: NodeId, target: &KeyTarget) {
         let now = cx.now;
         self.hedging.unprobed = 0;
         let id = cx.fresh_id();

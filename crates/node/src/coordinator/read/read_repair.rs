@@ -38,7 +38,7 @@ const BURST: Duration = Duration::from_secs(1);
 /// The repair delay in buckets with key groups. Messages that take longer are usually lost.
 const GROUP_DELAY: Duration = Duration::from_secs(1);
 
-/// A delayed repair.
+/// A read repair whose sending is delayed.
 #[derive(Debug)]
 struct PendingRepair {
     to: NodeId,
@@ -53,7 +53,7 @@ impl PendingRepair {
     }
 }
 
-/// The in-flight repairs.
+/// Tracks and throttles the in-flight and delayed read repairs.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRepairQueue {
     /// The repairs per replica in send order, each with its expiry time.

@@ -49,7 +49,8 @@ impl Coordinator {
         let at = *reconnect_deadline.get_or_insert(now.after(cx.config.limits.reconnect_grace));
         let waits = may_wait && at > now;
         if waits {
-            // The timer may be past the request deadline. Completion cancels it.
+            // The timer may be set past the request deadline, because completing the request
+            // cancels it.
             self.timers.insert((at, id, Timer::Reconnect));
         }
         waits

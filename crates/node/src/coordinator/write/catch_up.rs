@@ -10,8 +10,9 @@ use crate::coordinator::Coordinator;
 use crate::permissions::Permission;
 
 impl Coordinator {
-    /// Sends a replica the items that it lacks: with the write, if that is still in flight, and
-    /// otherwise as a repair. Later trimmed deltas would be rejected without them.
+    /// Sends a replica the CRDT items that it lacks: with the write, if that is still in flight,
+    /// and otherwise as a read repair. Without these items, the replica would reject later trimmed
+    /// deltas.
     pub(crate) fn on_missing_dependencies(
         &mut self,
         cx: &mut NodeContext,
@@ -24,17 +25,17 @@ impl Coordinator {
             self.send_missing_items(cx, id, from, &present);
             self.advance_write(cx, id);
         } else if !self.repairs.is_repairing(cx.now, from, reply.vnode)
-            && let Some(repair) = repair_for(cx, reply, &present)
+            && let Some(repair) = build_missing_items_repair(cx, reply, &present)
         {
-            // Skip the repair delay for key groups, because the next id chunk may be sealed by
-            // then.
+            // Send the repair immediately, even in a bucket with key groups. During the usual
+            // delay, the counter's next chunk of operation ids may be sealed.
             self.send_read_repair(cx, from, repair, false, None);
         }
     }
 }
 
 /// Returns this node's current records of the keys, without the items that are `present`.
-fn repair_for(
+fn build_missing_items_repair(
     cx: &mut NodeContext,
     reply: &MissingDependencies,
     present: &DotSet,

@@ -11,8 +11,10 @@ use crate::coordinator::write::plan::{KeyWritePlan, WritePlan};
 /// Rejects a write whose bucket was dropped or recreated after it was planned.
 pub(crate) fn check_generation(cx: &NodeContext, plan: &WritePlan) -> Result<(), Rejection> {
     let mut targets = plan.keys.iter().map(|key| &key.target);
-    let stale =
-        targets.find_map(|target| cx.buckets.reject_stale(target.id, target.vnode.keyspace));
+    let stale = targets.find_map(|target| {
+        cx.buckets
+            .stale_bucket_rejection(target.id, target.vnode.keyspace)
+    });
     stale.map_or(Ok(()), Err)
 }
 
@@ -42,7 +44,7 @@ pub(crate) fn check_space_and_clock(
 ) -> Result<(), Rejection> {
     for KeyWritePlan { target, plan, .. } in &write_plan.keys {
         if plan.write.adds() {
-            cx.replica.check_space_in(target.id)?;
+            cx.replica.check_space_for_bucket(target.id)?;
             cx.check_peer_space(target, &requirements.pw, false)?;
             cx.check_peer_space(target, &requirements.w, requirements.sloppy)?;
             cx.check_peer_space(target, &requirements.dw, requirements.sloppy)?;

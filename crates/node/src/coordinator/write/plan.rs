@@ -45,11 +45,12 @@ pub(crate) enum ReadBeforeWrite {
     Required,
 }
 
-/// The read-before-write rule of a request path (`paths`).
+/// A function that decides whether a write needs a quorum read first. Each module in `paths` has
+/// one.
 pub(crate) type ReadRule = fn(&NodeContext, &KeyTarget, &KeyMutation) -> ReadBeforeWrite;
 
 impl KeyWritePlan {
-    /// Validates and decodes the write to one key. It schedules no read.
+    /// Validates and decodes the write to one key. Pre-reads are scheduled separately.
     fn new(
         cx: &NodeContext,
         target: KeyTarget,
@@ -68,8 +69,8 @@ impl KeyWritePlan {
             condition,
             ..
         } = key_write;
-        let action = action_of(cx, &target, action, operations)?;
-        let context = match open_context(cx, &target, context.as_deref())? {
+        let action = to_crdt_action(cx, &target, action, operations)?;
+        let context = match decode_client_context(cx, &target, context.as_deref())? {
             // A put without a context replaces the values that its session has seen. All other
             // writes read the key first.
             None if matches!(action, quorate_crdt::Action::Put(_)) => {
@@ -124,8 +125,8 @@ impl KeyWritePlan {
     }
 }
 
-/// A Redis value cannot be partially deleted, so a delete with a context requires that the value is
-/// unchanged.
+/// Returns the condition that a write implies. A Redis value cannot be partially deleted, so a
+/// delete with a context requires that the value is unchanged.
 fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<Condition> {
     let deletes_context = write.action == quorate_crdt::Action::Delete && write.context.is_some();
     (deletes_context && target.policy.values.has_commands).then_some(Condition::Unchanged)
@@ -156,7 +157,7 @@ impl WritePlan {
         let is_single_key = write.keys.len() == 1;
         let operation = write.name();
         let bytes = write.bytes();
-        let targets = targets_of(cx, target, session.is_some(), &write)?;
+        let targets = resolve_key_targets(cx, target, session.is_some(), &write)?;
         let mut keys = Vec::with_capacity(write.keys.len());
         for ((target, key_write), operations) in targets.into_iter().zip(write.keys).zip(operations)
         {
@@ -165,7 +166,7 @@ impl WritePlan {
             let session = session.as_deref();
             let planned = KeyWritePlan::new(cx, target, options, session, key_write, operations);
             keys.push(planned.map_err(|rejection| match &name {
-                Some((bucket, key)) => rejection.of_key(bucket, key),
+                Some((bucket, key)) => rejection.with_key_prefix(bucket, key),
                 None => rejection,
             })?);
         }
@@ -249,7 +250,7 @@ impl WritePlan {
 ///
 /// # Errors
 /// If a write to several keys is part of a session.
-pub(crate) fn targets_of(
+pub(crate) fn resolve_key_targets(
     cx: &NodeContext,
     first: KeyTarget,
     is_in_session: bool,
@@ -271,7 +272,7 @@ pub(crate) fn targets_of(
 }
 
 /// Validates a protocol action and converts it to a `quorate_crdt` action.
-fn action_of(
+fn to_crdt_action(
     cx: &NodeContext,
     target: &KeyTarget,
     action: Action,
@@ -298,7 +299,8 @@ fn action_of(
         return Err(Rejection::NotFound(MissingResource::Other(reason)));
     }
     let action = match action {
-        // In a linearizable bucket, the owner has turned the operation into a put or a delete.
+        // In a linearizable bucket, the write owner has already turned a lock operation into a put
+        // or a delete. Other buckets do not support locks.
         Action::Lock(_) => return Err(target.policy.locks_unsupported(&target.bucket)),
         Action::Delete => To::Delete,
         Action::Put(values) => {
@@ -311,7 +313,7 @@ fn action_of(
             To::Put(new.collect::<Result<_, Rejection>>()?)
         }
         Action::Change(change) => {
-            let id = change.op_id.as_deref().map(OpId::of).transpose();
+            let id = change.op_id.as_deref().map(OpId::parse).transpose();
             To::Change(OperationBatch {
                 operations,
                 id: id.map_err(|e| Rejection::Malformed(e.to_string()))?,
@@ -335,7 +337,7 @@ fn action_of(
 
 /// Verifies and decodes the context that a client sent for this key. An empty context means that
 /// the client has seen no value.
-fn open_context(
+fn decode_client_context(
     cx: &NodeContext,
     target: &KeyTarget,
     sealed: Option<&[u8]>,

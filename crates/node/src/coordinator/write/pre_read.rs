@@ -61,7 +61,7 @@ impl PreReadState {
 
     /// Returns the index of the next key to read, or `None` if none remains or the concurrency
     /// limit is reached.
-    fn next_read(&mut self) -> Option<usize> {
+    fn take_next_key_index(&mut self) -> Option<usize> {
         if self.reads.len() >= READS_MAX {
             return None;
         }
@@ -100,7 +100,7 @@ impl Coordinator {
             reads: SmallMap::new(),
         };
         let id = self.start(cx, request_cx, RequestKind::PreRead(Box::new(state)));
-        self.read_keys(cx, id);
+        self.advance_pre_reads(cx, id);
         Ok(())
     }
 
@@ -148,12 +148,12 @@ impl Coordinator {
     }
 
     /// Starts the reads that a write needs now. Starts the write once all keys are read.
-    fn read_keys(&mut self, cx: &mut NodeContext, id: RequestId) {
+    fn advance_pre_reads(&mut self, cx: &mut NodeContext, id: RequestId) {
         loop {
             let Some(state) = self.pre_read_state_mut(id) else {
                 return;
             };
-            let Some(index) = state.next_read() else {
+            let Some(index) = state.take_next_key_index() else {
                 break;
             };
             let reads_until = state.reads_until;
@@ -183,15 +183,17 @@ impl Coordinator {
             };
             let mut request_cx = self.requests[&id].request_cx.clone();
             request_cx.began = cx.now;
-            // The explanation of a multi-key write has no room for all its reads.
+            // Trace the pre-read only for single-key writes, because an explanation cannot hold the
+            // reads of several keys.
             if !is_single_key {
                 request_cx.explain_log = None;
             }
             if !must_read {
                 request_cx.deadline = reads_until;
             }
-            let started = requirements
-                .and_then(|requirements| self.read(cx, request_cx, target, requirements, purpose));
+            let started = requirements.and_then(|requirements| {
+                self.begin_read(cx, request_cx, target, requirements, purpose)
+            });
             match started {
                 Ok(read) => {
                     if let Some(state) = self.pre_read_state_mut(id) {
@@ -282,7 +284,7 @@ impl Coordinator {
             }
             Err(_) => {}
         }
-        self.read_keys(cx, id);
+        self.advance_pre_reads(cx, id);
     }
 
     /// Returns the response if the pre-reads show that the write is a no-op, and `None` otherwise.
@@ -306,7 +308,7 @@ impl Coordinator {
             let checked = plan.check_condition(&Record::new(), session, now_ms);
             checked.map_err(|rejection| match write_plan.keys.len() {
                 1 => rejection,
-                _ => rejection.of_key(&target.bucket, &target.key),
+                _ => rejection.with_key_prefix(&target.bucket, &target.key),
             })?;
             is_no_op &= plan
                 .rules

@@ -63,7 +63,7 @@ impl Coordinator {
             check_writable(cx, &write.target, &write.requirements)?;
         }
         check_space_and_clock(cx, &plan, &write.requirements)?;
-        // This follows the checks, because a rejected write must not create its bucket.
+        // Do this after the checks, because a rejected write must not create its bucket.
         for key in plan.keys.iter().filter(|key| key.plan.write.adds()) {
             cx.use_bucket(&key.target, &request_cx.principals)?;
         }

@@ -33,7 +33,7 @@ use crate::coordinator::{Coordinator, Timer};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The relays of one write.
+/// The relays of one write: the replicas that forward it within their remote regions.
 #[derive(Debug, Default)]
 pub(crate) struct RelayAssignments {
     /// The relay of each replica that does not receive the write directly.
@@ -159,7 +159,7 @@ impl Coordinator {
         cx.overdue_after(relay, RpcKind::Write).max(2 * round_trip)
     }
 
-    /// Bypasses overdue relays, if the budget allows.
+    /// Sends a write directly to the replicas behind overdue relays, if the hedge budget allows.
     pub(crate) fn bypass_relays(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(write) = self.write_state(id) else {
             return;

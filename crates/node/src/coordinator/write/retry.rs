@@ -28,7 +28,7 @@ impl Coordinator {
         let Some(write) = self.write_state_mut(id) else {
             return;
         };
-        let is_primary = !write.fallbacks.has(from);
+        let is_primary = !write.fallbacks.contains(from);
         match rejection {
             // The write is retried once both nodes have the same layouts.
             Rejection::LayoutMismatch { .. } if is_primary => {
@@ -52,7 +52,7 @@ impl Coordinator {
         }
         write.rejected_for = write
             .rejected_for
-            .max(Some(QuorumFailureCause::of(rejection)));
+            .max(Some(QuorumFailureCause::from_rejection(rejection)));
         self.mark_write_failed(id, from);
         if needs_hint(rejection) {
             self.request_hint(cx, id, from);

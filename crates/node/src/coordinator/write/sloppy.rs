@@ -27,7 +27,7 @@ pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 /// quorum needs it.
 const HINT_CHUNKS_MAX: usize = 4;
 
-/// When a write that is still pending sends its withheld hints.
+/// Returns when a write that still lacks its quorum sends the hints that it has withheld.
 pub(crate) fn withheld_hints_due_at(request_cx: &RequestContext) -> Time {
     let timeout = request_cx.deadline.since(request_cx.began);
     request_cx.began.after(PRIMARIES_TIME_MAX.min(timeout / 2))
@@ -62,7 +62,7 @@ pub(super) fn next_fallback(
     write: &WriteState,
     failed: NodeId,
 ) -> Option<HintPlacement> {
-    let primary = write.fallbacks.primary_of(failed).unwrap_or(failed);
+    let primary = write.fallbacks.replaced_primary(failed).unwrap_or(failed);
     if !write.requirements.sloppy || write.has_fallback_for(primary) {
         return None;
     }
@@ -108,7 +108,7 @@ impl Coordinator {
         hint_for
     }
 
-    /// Updates the acknowledgements of a write, and with them the count of outstanding hints.
+    /// Applies `update` to a write's acknowledgements, and adjusts the count of outstanding hints.
     pub(super) fn update_acks(&mut self, id: RequestId, update: impl FnOnce(&mut WriteState)) {
         if let Some(write) = self.write_state_mut(id) {
             let before = write.hints_outstanding();

@@ -79,7 +79,8 @@ pub(crate) struct WriteState {
     /// When to retry the replicas that rejected the write temporarily.
     pub(crate) resend_at: Option<Time>,
     /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
-    /// being replicas. Their acknowledgements do not count. See [`WriteState::promote`].
+    /// being replicas. Their acknowledgements do not count. See
+    /// [`WriteState::mark_promoted_replicas`].
     promoted: BTreeSet<NodeId>,
     /// Nodes that were contacted as replicas, and then stopped being replicas.
     left: BTreeSet<NodeId>,
@@ -102,7 +103,7 @@ pub(crate) struct KeyState {
 pub(crate) struct AppliedChange {
     /// The encoded change, for nodes that are contacted later.
     pub(crate) delta: Bytes,
-    /// The items that were trimmed from `delta`.
+    /// The CRDT items that were omitted from `delta` to keep it small.
     omission: Omission,
     /// The context that covers exactly the values stored by a put (rule R8).
     pub(crate) stored: CausalContext,
@@ -249,9 +250,9 @@ impl WriteState {
     ///
     /// The same applies to a node that stopped being a replica and became one again, because it has
     /// deleted the write in the meantime.
-    pub(crate) fn promote(&mut self, replicas: &[NodeId]) {
+    pub(crate) fn mark_promoted_replicas(&mut self, replicas: &[NodeId]) {
         let contacted = self.contacted.keys().filter(|n| !replicas.contains(n));
-        let former_replicas = contacted.filter(|n| !self.fallbacks.has(**n));
+        let former_replicas = contacted.filter(|n| !self.fallbacks.contains(**n));
         self.left.extend(former_replicas);
         for node in replicas {
             if self.fallbacks.remove(*node) | self.left.remove(node) {
@@ -265,7 +266,7 @@ impl WriteState {
     /// Whether a node may serve as a fallback. A node contacted as a replica may not, because its
     /// acknowledgements for the write and for the hint would be indistinguishable.
     pub(crate) fn may_be_fallback(&self, node: NodeId) -> bool {
-        !self.fallbacks.has(node)
+        !self.fallbacks.contains(node)
             && !self.contacted.contains_key(&node)
             && !self.promoted.contains(&node)
     }
@@ -301,7 +302,7 @@ impl WriteState {
         self.omissions().map(|omission| omission.items.len()).sum()
     }
 
-    /// Whether a retry has sent trimmed items to this replica.
+    /// Whether a retry has sent this replica the CRDT items that the original deltas omitted.
     pub(crate) fn has_resent_chunks(&self, node: NodeId) -> bool {
         self.omitted_items() > 0
             && self
@@ -434,7 +435,7 @@ impl WriteState {
         let mut targets = self.keys.iter().map(|key| &key.target);
         targets.any(|target| {
             buckets
-                .reject_stale(target.id, target.vnode.keyspace)
+                .stale_bucket_rejection(target.id, target.vnode.keyspace)
                 .is_some()
         })
     }
@@ -445,12 +446,20 @@ impl WriteState {
         let has_synced = |n: NodeId| self.acks.get(&n) == Some(&AckState::Synced);
         let WriteRequirements { w, pw, dw, .. } = &self.requirements;
         w.shortfall(|n, regional| {
-            has_acked(n) || self.fallbacks.replacing(n, regional).any(has_acked)
+            has_acked(n)
+                || self
+                    .fallbacks
+                    .fallbacks_replacing(n, regional)
+                    .any(has_acked)
         })
         .or_else(|| pw.shortfall(|n, _| has_acked(n)))
         .or_else(|| {
             dw.shortfall(|n, regional| {
-                has_synced(n) || self.fallbacks.replacing(n, regional).any(has_synced)
+                has_synced(n)
+                    || self
+                        .fallbacks
+                        .fallbacks_replacing(n, regional)
+                        .any(has_synced)
             })
         })
     }
@@ -458,7 +467,7 @@ impl WriteState {
     /// Whether a fallback for this primary has the write, or may still acknowledge it.
     pub(crate) fn has_fallback_for(&self, primary: NodeId) -> bool {
         self.fallbacks
-            .replacing(primary, false)
+            .fallbacks_replacing(primary, false)
             .any(|n| !self.has_failed(n))
     }
 
@@ -502,7 +511,7 @@ impl WriteState {
         let stored = acks.clone().count() as u32;
         let primaries = acks
             .clone()
-            .filter(|(n, _)| !self.fallbacks.has(**n))
+            .filter(|(n, _)| !self.fallbacks.contains(**n))
             .count() as u32;
         let synced = acks.filter(|(_, ack)| **ack == AckState::Synced).count() as u32;
         let w = self.requirements.w.needed();

@@ -61,7 +61,7 @@ impl BucketPurgeJob {
         let dropped = before.with_generation(0)..before;
         BucketPurgeJob {
             partitions: (0..partitions).rev().map(Partition).collect(),
-            records: RecordDeletion::of_buckets(Partition(0), &dropped),
+            records: RecordDeletion::for_buckets(Partition(0), &dropped),
             dropped,
             is_resumed,
             has_deleted_range: false,
@@ -77,7 +77,7 @@ impl BucketPurgeJob {
         self.partitions.len() + leaves.count()
     }
 
-    /// The rows that the next slice reads, including in [`Replica::delete_index_rows`] and
+    /// The rows that the next time slice reads, including in [`Replica::delete_index_rows`] and
     /// [`Replica::delete_leaves`].
     pub(crate) fn prefetch_targets<W>(
         &self,
@@ -108,7 +108,7 @@ impl BucketPurgeJob {
     /// # Errors
     /// Fails without changing anything on a transient read error, or on corrupt data that cannot be
     /// skipped.
-    pub(crate) fn slice<W>(
+    pub(crate) fn delete_next_slice<W>(
         &mut self,
         replica: &mut Replica<W>,
         keyspaces: &[KeyspaceId],
@@ -161,9 +161,9 @@ impl BucketPurgeJob {
         let points_max = limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY);
         let storage = replica.storage();
         let units = limits.slice_units;
-        let deleted = self
-            .records
-            .slice(storage, units, points_max, |_| true, batch)?;
+        let deleted =
+            self.records
+                .delete_next_slice(storage, units, points_max, |_| true, batch)?;
         for record in &deleted.records {
             replica.delete_index_rows(partition, keyspaces, record, batch);
             replica.delete_leaves(partition, keyspaces, record, batch);
@@ -179,13 +179,13 @@ impl BucketPurgeJob {
         }
         self.partitions.pop();
         if let Some(next) = self.partitions.last() {
-            self.records = RecordDeletion::of_buckets(*next, &self.dropped);
+            self.records = RecordDeletion::for_buckets(*next, &self.dropped);
         }
         if std::mem::take(&mut self.has_deleted_range) || self.is_resumed {
             if self.indexes.is_empty() {
                 self.indexes.push(replica.expiry_deletion());
             }
-            self.indexes.push(IndexDeletion::of_leaves(partition));
+            self.indexes.push(IndexDeletion::for_leaves(partition));
         }
         Ok(())
     }
@@ -202,16 +202,16 @@ impl BucketPurgeJob {
             let bucket = if has_leaves {
                 Leaf::parse(row).map(|leaf| leaf.at.bucket)
             } else {
-                expiry_index::bucket_of(row)
+                expiry_index::parse_bucket(row)
             };
             bucket.is_some_and(|id| self.dropped.contains(&id))
         };
-        match index.slice(replica.storage(), limits, is_dropped, batch) {
+        match index.delete_next_slice(replica.storage(), limits, is_dropped, batch) {
             Ok(rows) => {
                 if has_leaves {
                     for (row, value) in &rows {
                         if let Some(leaf) = Leaf::parse(row) {
-                            replica.note_deleted_leaf(leaf, leaves::digest_in(value));
+                            replica.note_deleted_leaf(leaf, leaves::parse_digest(value));
                         }
                     }
                 }
@@ -305,11 +305,11 @@ impl<W> Replica<W> {
             partition,
             keyspace,
         }) {
-            let leaf = Leaf::of(KeyRef::new(id, deleted.bucket, &deleted.key));
+            let leaf = Leaf::for_key(KeyRef::new(id, deleted.bucket, &deleted.key));
             let digest = match &record {
                 _ if !self.may_have_leaves(id) => Ok(None),
-                Some(record) => Ok(RecordIndexInfo::of(record).digest()),
-                None => self.leaf_of(id, deleted.bucket, &deleted.key),
+                Some(record) => Ok(RecordIndexInfo::from_record(record).digest()),
+                None => self.leaf_digest(id, deleted.bucket, &deleted.key),
             };
             if let Some(digest) = digest.transpose() {
                 self.note_deleted_leaf(leaf, digest.ok());

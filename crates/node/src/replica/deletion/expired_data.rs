@@ -12,17 +12,19 @@ use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget};
 
 use crate::replica::Replica;
 use crate::replica::deletion::expiry::{DATA_BYTES_MIN, expired};
-use crate::replica::rows::expiry_index::{self, position_at};
+use crate::replica::rows::expiry_index::{self, position_for_expiry};
 use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::units::decoded_cost;
 
-/// The limits per round: the number of keys, and the work units spent on their records.
+/// The maximum number of keys per batch of expired values.
 pub(crate) const BATCH_KEYS_MAX: usize = 64;
+/// The maximum number of work units spent on the records of one batch.
 const BATCH_UNITS_MAX: usize = 256;
 
-/// The limits per measurement step: the index rows scanned, and the records sampled from them.
+/// The maximum number of expiry index rows that one size measurement scans.
 const MEASURED_ROWS_MAX: usize = 512;
+/// The maximum number of records that one size measurement samples from those rows.
 const MEASURED_RECORDS_MAX: usize = 8;
 
 const MINUTE_MS: u64 = 60_000;
@@ -71,7 +73,7 @@ impl<W> Replica<W> {
         for (row, _) in &rows {
             waiting.visited += 1;
             if let Some(KeyRef { bucket, key, .. }) =
-                tombstone_index::key_of(row).filter(|key_ref| confirms_expiry(key_ref.bucket))
+                tombstone_index::parse_key(row).filter(|key_ref| confirms_expiry(key_ref.bucket))
                 && let Ok(record) = self.load_record(vnode, bucket, key)
             {
                 units += decoded_cost(&record);
@@ -111,7 +113,7 @@ impl<W> Replica<W> {
             return None;
         }
         let smaller = without_confirmed_data(&record, &dots, DATA_BYTES_MIN)?;
-        let before = RecordIndexInfo::of(&record);
+        let before = RecordIndexInfo::from_record(&record);
         let mut batch = Batch::new();
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
@@ -131,7 +133,7 @@ impl<W> Replica<W> {
         buckets: BTreeSet<BucketId>,
     ) -> PrefetchTarget {
         let now_ms = self.wall_clock.now_ms;
-        let first = position_at(now_ms.saturating_sub(kept_ms));
+        let first = position_for_expiry(now_ms.saturating_sub(kept_ms));
         let from = self.in_grace_period.from.clone().max(first.to_vec());
         expiry_index::targets_with_samples(
             expiry_index::bounds(from, now_ms + within_ms),
@@ -150,9 +152,9 @@ impl<W> Replica<W> {
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
         let estimate = &mut self.in_grace_period;
         estimate.bytes.retain(|minute, _| minutes.contains(minute));
-        let first = position_at(first_ms);
-        let to = position_at(now_ms + 1);
-        let last = position_at(now_ms + MINUTE_MS);
+        let first = position_for_expiry(first_ms);
+        let to = position_for_expiry(now_ms + 1);
+        let last = position_for_expiry(now_ms + MINUTE_MS);
         if estimate.from[..] < first[..] || estimate.from[..] > last[..] {
             // The node has just started, or its clock has jumped.
             estimate.bytes.clear();
@@ -171,7 +173,7 @@ impl<W> Replica<W> {
                 return ControlFlow::Break(());
             }
             scanned += 1;
-            if expiry_index::bucket_of(row).is_some_and(|bucket| buckets.contains(&bucket)) {
+            if expiry_index::parse_bucket(row).is_some_and(|bucket| buckets.contains(&bucket)) {
                 rows.push(Bytes::copy_from_slice(row));
             }
             ControlFlow::Continue(())
@@ -186,13 +188,18 @@ impl<W> Replica<W> {
                 break;
             }
             let record = &records::get_by_expiry_row(self.storage(), row).unwrap_or_default();
-            let expiry = expiry_index::time_of(row);
-            let ended = record.ends().filter(|(_, end_ms)| *end_ms == expiry);
+            let expiry = expiry_index::parse_expiry_time(row);
+            let ended = record
+                .live_with_deadlines()
+                .filter(|(_, end_ms)| *end_ms == expiry);
             bytes += ended.map(|(s, _)| s.payload.len() as u64).sum::<u64>();
             units += decoded_cost(record);
             sampled += 1;
         }
-        for expiry in rows.iter().filter_map(|row| expiry_index::time_of(row)) {
+        for expiry in rows
+            .iter()
+            .filter_map(|row| expiry_index::parse_expiry_time(row))
+        {
             let minute = expiry / MINUTE_MS;
             *self.in_grace_period.bytes.entry(minute).or_default() += bytes / sampled.max(1);
         }

@@ -20,7 +20,7 @@ use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::IndexDeletion;
-use crate::replica::rows::expiry_index::{self, position_at};
+use crate::replica::rows::expiry_index::{self, position_for_expiry};
 use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, decoded_cost};
@@ -77,8 +77,8 @@ fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
 /// The sweep's position in the expiry index.
 #[derive(Debug, Default)]
 pub(crate) struct SweepCursor {
-    /// The resume position, which avoids skipping over all deleted rows on every slice. The only
-    /// rows that remain before it are those of unreadable records.
+    /// The resume position, which avoids skipping over all deleted rows on every time slice. The
+    /// only rows that remain before it are those of unreadable records.
     from: Vec<u8>,
     /// The number of keys whose expired values were deleted since it was last reported.
     pub(super) dropped: u64,
@@ -89,9 +89,9 @@ impl SweepCursor {
     /// after the clock was set back.
     pub(crate) fn rewind_for_expiries(&mut self, expiries: &[u64]) {
         if let Some(first) = expiries.iter().min()
-            && position_at(*first)[..] < self.from[..]
+            && position_for_expiry(*first)[..] < self.from[..]
         {
-            self.from = position_at(*first).to_vec();
+            self.from = position_for_expiry(*first).to_vec();
         }
     }
 }
@@ -109,10 +109,11 @@ impl<W> Replica<W> {
 
     /// Returns a bulk delete over the unswept part of the expiry index.
     pub(crate) fn expiry_deletion(&self) -> IndexDeletion {
-        IndexDeletion::of_expiries(self.sweep.from.clone())
+        IndexDeletion::for_expiry_index(self.sweep.from.clone())
     }
 
-    /// The rows that the next [`Replica::sweep`] reads, if it runs within `within_ms`.
+    /// The rows that the next [`Replica::sweep_expired_values`] reads, if it runs within
+    /// `within_ms`.
     pub(crate) fn sweep_prefetch_targets(&self, units: usize, within_ms: u64) -> PrefetchTarget {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
         let bounds = expiry_index::bounds(self.sweep.from.clone(), to);
@@ -121,9 +122,9 @@ impl<W> Replica<W> {
 
     /// Queues expired values for garbage collection. Does about `units` units of work, and
     /// processes at least one index row. Returns whether there may be more.
-    pub(crate) fn sweep(&mut self, units: usize) -> bool {
+    pub(crate) fn sweep_expired_values(&mut self, units: usize) -> bool {
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
-        let to = position_at(expired_up_to_ms.saturating_add(1));
+        let to = position_for_expiry(expired_up_to_ms.saturating_add(1));
         let is_disk_ready = self
             .check_disk()
             .and_then(|()| self.check_backlog())
@@ -153,7 +154,7 @@ impl<W> Replica<W> {
                 let Some(next) = self.first_readable_expiry(to) else {
                     return false;
                 };
-                self.sweep.from = position_at(next).to_vec();
+                self.sweep.from = position_for_expiry(next).to_vec();
                 return true;
             }
             // If the index cannot be read now, the next sweep tries again.
@@ -178,7 +179,7 @@ impl<W> Replica<W> {
                 has_more = true;
                 break;
             }
-            let Some(key_ref) = expiry_index::key_of(row, keyspace) else {
+            let Some(key_ref) = expiry_index::parse_key(row, keyspace) else {
                 continue;
             };
             let record_row = key_ref.row();
@@ -196,7 +197,7 @@ impl<W> Replica<W> {
                 };
                 units = units.saturating_sub(SEEK_UNITS + decoded_cost(&record));
                 if let Some(smaller) = without_data(&record, expired_up_to_ms) {
-                    let before = RecordIndexInfo::of(&record);
+                    let before = RecordIndexInfo::from_record(&record);
                     self.put_record(
                         key_ref.vnode,
                         key_ref.bucket,
@@ -225,13 +226,13 @@ impl<W> Replica<W> {
     /// Binary-searches for the end of the corrupt rows at the sweep's position. Returns the first
     /// readable expiry time in milliseconds, capped at `to`, or `None` on a transient read error.
     fn first_readable_expiry(&self, to: u64) -> Option<u64> {
-        let from = expiry_index::time_of(&self.sweep.from);
+        let from = expiry_index::parse_expiry_time(&self.sweep.from);
         let mut corrupt = from.unwrap_or(0);
         let mut readable = to;
         while readable - corrupt > 1 {
             let middle = corrupt.midpoint(readable);
-            let from = position_at(middle);
-            let to = position_at(to);
+            let from = position_for_expiry(middle);
+            let to = position_for_expiry(to);
             match expiry_index::visit(self.storage(), &from, &to, |_, _| ControlFlow::Break(())) {
                 Ok(()) => readable = middle,
                 Err(StorageError::Corrupt { .. }) => corrupt = middle,

@@ -117,7 +117,7 @@ impl<W> Replica<W> {
     }
 
     /// The residual tombstones of this key.
-    pub(crate) fn residual_tombstones_of(
+    pub(crate) fn key_residual_tombstones(
         &self,
         vnode: VnodeId,
         bucket: BucketId,
@@ -142,7 +142,7 @@ impl<W> Replica<W> {
             return Ok(DotSet::new());
         }
         let residual = self
-            .residual_tombstones_of(vnode, bucket, key)
+            .key_residual_tombstones(vnode, bucket, key)
             .map_err(|e| unreadable(&e))?;
         let live = incoming.live().iter().map(|s| s.range.dot);
         Ok(live.filter(|dot| residual.contains(*dot)).collect())
@@ -158,7 +158,7 @@ impl<W> Replica<W> {
         if unseen.is_empty() {
             return Ok(());
         }
-        let mut dots = self.residual_tombstones_of(key_ref.vnode, key_ref.bucket, key_ref.key)?;
+        let mut dots = self.key_residual_tombstones(key_ref.vnode, key_ref.bucket, key_ref.key)?;
         let is_new_key = dots.is_empty();
         if dots.join(unseen) {
             residual::put(key_ref, &dots, batch);
@@ -210,7 +210,7 @@ impl<W> Replica<W> {
             return Ok(());
         };
         if others.contains(&other) && comparison.equal_to.insert(other) {
-            let seen = residual.counters.among(theirs);
+            let seen = residual.counters.intersect_with(theirs);
             comparison
                 .seen_twice
                 .join(&comparison.seen_once.intersection(&seen));
@@ -270,14 +270,14 @@ impl<W> Replica<W> {
         self.trimmed.is_some()
     }
 
-    /// The rows that [`Replica::all_tombstones_of`] reads.
+    /// The rows that [`Replica::scan_all_tombstones`] reads.
     pub(crate) fn tombstone_prefetch_targets(
         &self,
         vnode: VnodeId,
         from: Option<&[u8]>,
         count: usize,
     ) -> Vec<PrefetchTarget> {
-        let bounds = residual::of_vnode(vnode);
+        let bounds = residual::vnode_bounds(vnode);
         if from.is_some_and(|from| residual::contains_position(vnode, from)) {
             return vec![residual::prefetch_targets(bounds.resumed_at(from), count)];
         }
@@ -291,7 +291,7 @@ impl<W> Replica<W> {
     /// Returns the tombstones of up to `count` keys for a replica that adopts this vnode's clock,
     /// and the resume position if more remain. Residual tombstones come last, because ordinary ones
     /// may become residual during the scan.
-    pub(crate) fn all_tombstones_of(
+    pub(crate) fn scan_all_tombstones(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
@@ -299,12 +299,12 @@ impl<W> Replica<W> {
     ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
         let (mut found, from) = match from {
             Some(from) if residual::contains_position(vnode, &from) => (Vec::new(), Some(from)),
-            from => match self.tombstones_of(vnode, from, count)? {
+            from => match self.scan_tombstones(vnode, from, count)? {
                 (found, None) if self.residual(vnode).is_some() => (found, None),
                 page => return Ok(page),
             },
         };
-        let bounds = residual::of_vnode(vnode).resumed_at(from.as_deref());
+        let bounds = residual::vnode_bounds(vnode).resumed_at(from.as_deref());
         let page = residual::page(self.storage(), &bounds, count - found.len())
             .map_err(|e| unreadable(&e))?;
         found.extend(

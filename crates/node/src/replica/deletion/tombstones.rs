@@ -109,7 +109,7 @@ impl<W> Replica<W> {
         record: &Record,
         removed: &DotSet,
     ) -> Result<DotSet, Rejection> {
-        let mut confirmed = self.vnode(vnode)?.seen().among(removed);
+        let mut confirmed = self.vnode(vnode)?.seen().intersect_with(removed);
         confirmed.subtract(&live_dots(record));
         let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
         confirmed.join(&removed.intersection(&expired));
@@ -183,7 +183,7 @@ impl<W> Replica<W> {
         let key = &entry.key[..];
         let removed = decode_removed_dots(entry)?;
         let key_ref = KeyRef::new(vnode, bucket, key);
-        let before = RecordIndexInfo::of(record);
+        let before = RecordIndexInfo::from_record(record);
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
         let had_any = if entry.expired {
             let expired = expiry::expired(record, expired_up_to_ms).intersection(&removed);
@@ -216,8 +216,8 @@ impl<W> Replica<W> {
         local_vnodes: Vec<VnodeId>,
     ) -> Result<(), StorageError> {
         if !tombstone_index::find_vnodes(&*self.storage, &mut self.vnodes_with_tombstones)? {
-            // Assume that every vnode has tombstones. Garbage collection drops those that have
-            // none.
+            // Assume that every vnode has tombstones. Garbage collection later removes the vnodes
+            // that have none from this set.
             self.vnodes_with_tombstones.extend(local_vnodes);
         }
         Ok(())
@@ -245,13 +245,14 @@ impl<W> Replica<W> {
     /// Returns a vnode's tombstones for up to `count` keys starting at row `from`, and the resume
     /// position if more remain. Every record is read, so fewer keys are returned if the records
     /// average more than 8 KiB.
-    pub(crate) fn tombstones_of(
+    pub(crate) fn scan_tombstones(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         count: usize,
     ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
-        let IndexPage { keys, next, .. } = self.marked_tombstones_of(vnode, from, count, false)?;
+        let IndexPage { keys, next, .. } =
+            self.scan_marked_tombstones(vnode, from, count, false)?;
         let tombstones = keys.into_iter().map(|(entry, _)| entry);
         Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
     }
@@ -275,7 +276,7 @@ impl<W> Replica<W> {
         tombstone_index::count(self.storage())
     }
 
-    /// Returns the next keys to garbage-collect (see [`Replica::marked_tombstones_of`]). If the
+    /// Returns the next keys to garbage-collect (see [`Replica::scan_marked_tombstones`]). If the
     /// vnode has none, removes it from [`Replica::vnodes_with_tombstones`] and returns `None`.
     pub(crate) fn next_gc_page(
         &mut self,
@@ -285,7 +286,7 @@ impl<W> Replica<W> {
         expired_first: bool,
     ) -> Result<Option<IndexPage>, Rejection> {
         let is_first = from.is_none();
-        let page = self.marked_tombstones_of(vnode, from, count, expired_first)?;
+        let page = self.scan_marked_tombstones(vnode, from, count, expired_first)?;
         if is_first && page.keys.is_empty() && page.next.is_none() {
             self.vnodes_with_tombstones.remove(&vnode);
             return Ok(None);
@@ -293,11 +294,11 @@ impl<W> Replica<W> {
         Ok(Some(page))
     }
 
-    /// Like [`Replica::tombstones_of`], but includes the GC marks. For a key without purgeable
+    /// Like [`Replica::scan_tombstones`], but includes the GC marks. For a key without purgeable
     /// tombstones, returns its expired values instead. With `expired_first`, expired values take
     /// precedence. Callers should alternate this flag, because a constantly used key always has
     /// both.
-    fn marked_tombstones_of(
+    fn scan_marked_tombstones(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
@@ -320,7 +321,7 @@ impl<W> Replica<W> {
         // The error may name the last readable row instead of the corrupt one.
         if let Err(StorageError::Corrupt { key, .. }) = &scanned
             && tombstone_index::is_corrupt(self.storage(), key)
-            && let Some(key_ref) = tombstone_index::key_of(key)
+            && let Some(key_ref) = tombstone_index::parse_key(key)
         {
             // The prefetch stopped at this row, so rescanning now would block the node on uncached
             // rows. Fail instead, and let the pass or exchange retry.
@@ -335,7 +336,7 @@ impl<W> Replica<W> {
                 next = Some(row.to_vec());
                 break;
             }
-            let Some(key_ref) = tombstone_index::key_of(row) else {
+            let Some(key_ref) = tombstone_index::parse_key(row) else {
                 continue;
             };
             let KeyRef { bucket, key, .. } = key_ref;

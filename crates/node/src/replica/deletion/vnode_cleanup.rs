@@ -32,7 +32,7 @@ pub(crate) struct CleanupBatch {
 }
 
 impl CleanupJob {
-    /// The rows that the next slice reads.
+    /// The rows that the next time slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
         if let Some(records) = self.records.scan_targets(units) {
             return vec![records];
@@ -46,7 +46,7 @@ impl CleanupJob {
     pub(crate) fn new(vnode: VnodeId, expiries: Option<IndexDeletion>) -> Self {
         CleanupJob {
             vnode,
-            records: RecordDeletion::of_partition(vnode.partition),
+            records: RecordDeletion::for_partition(vnode.partition),
             expiries,
             rows: VnodeDeletion::new(vnode),
         }
@@ -72,13 +72,19 @@ impl CleanupJob {
         let mut has_more = true;
         if !self.records.is_done() {
             let points_max = limits.range_delete_rows_min;
-            self.records
-                .slice(storage, units, points_max, is_vnode_bucket, &mut batch)?;
+            self.records.delete_next_slice(
+                storage,
+                units,
+                points_max,
+                is_vnode_bucket,
+                &mut batch,
+            )?;
         } else if let Some(index) = &mut self.expiries {
             let is_obsolete = |row: &[u8], keyspace: &[u8]| {
-                expiry_index::key_of(row, keyspace).is_some_and(|key_ref| is_removed(key_ref.vnode))
+                expiry_index::parse_key(row, keyspace)
+                    .is_some_and(|key_ref| is_removed(key_ref.vnode))
             };
-            let is_done = match index.slice(storage, limits, is_obsolete, &mut batch) {
+            let is_done = match index.delete_next_slice(storage, limits, is_obsolete, &mut batch) {
                 Ok(_) => index.is_done(),
                 Err(error) if error.is_transient() => return Err(error),
                 // After corruption, the sweep deletes the remaining rows when they expire.
@@ -88,7 +94,7 @@ impl CleanupJob {
                 self.expiries = None;
             }
         } else {
-            has_more = self.rows.slice(storage, units, &mut batch)?;
+            has_more = self.rows.delete_next_slice(storage, units, &mut batch)?;
         }
         Ok(CleanupBatch { batch, has_more })
     }
@@ -100,7 +106,7 @@ impl<W> Replica<W> {
         vnode_rows::stored_vnodes(self.storage())
     }
 
-    /// Commits the deletes of a cleanup slice. Fails if the disk has failed.
+    /// Commits the deletes of a cleanup job's time slice. Fails if the disk has failed.
     pub(crate) fn apply_cleanup(&mut self, slice: CleanupBatch) -> Result<(), Rejection> {
         self.commit(slice.batch)
     }

@@ -23,9 +23,9 @@ pub(crate) struct DotGenerator {
     /// The last counter that was used. It is separate from the clock, because a dot that was
     /// created but never committed leaves a gap in the clock.
     last_counter: u64,
-    /// The role in which this actor has incremented a CRDT total, if any.
+    /// The role in which this actor has incremented a CRDT counter, if it has.
     counted_as: Option<Role>,
-    /// Whether this node's copy of one of this actor's totals may be stale.
+    /// Whether this node's copy of one of this actor's counter totals may be stale.
     has_old_total: bool,
 }
 

@@ -181,7 +181,7 @@ impl VnodeDots {
         for actor in self.clock.actors().chain(self.adopted.actors()) {
             all.insert_interval(actor, 1, u64::MAX);
         }
-        self.seen().among(&all)
+        self.seen().intersect_with(&all)
     }
 
     /// Whether the vnode has neither seen nor adopted any dot.

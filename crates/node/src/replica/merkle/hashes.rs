@@ -22,8 +22,8 @@ use crate::replica::Replica;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::meta;
 
-/// A subtree gets another level of sums once its leaves fill this many slices. By default, that is
-/// 2,048 keys, so the sums take at most 16 bits per key.
+/// A subtree gets another level of hash sums once it has this many times `Limits::slice_units`
+/// leaves. By default, that is 2,048 keys, so the sums take at most 16 bits per key.
 const DETAILED_FROM_SLICES: usize = 4;
 
 /// Whether this is the cluster's internal bucket, whose keys are not counted.
@@ -118,10 +118,10 @@ impl VnodeHashes {
 
     /// Starts recomputing the hashes, because a leaf may be lost or wrong.
     pub(crate) fn reload(&mut self, id: VnodeId) {
-        self.loading = Some(TreeHashBuilder::of_leaves(id));
+        self.loading = Some(TreeHashBuilder::for_vnode(id));
     }
 
-    /// Whether the leaves must be scanned, given a slice size of `units`.
+    /// Whether the leaves must be scanned. `units` is the work budget of one time slice.
     fn needs_loading(&self, units: usize) -> bool {
         let outgrown_from = 2 * DETAILED_FROM_SLICES * units.max(1);
         self.loading.is_some()
@@ -133,13 +133,13 @@ impl VnodeHashes {
 }
 
 impl TreeHashBuilder {
-    fn of_leaves(id: VnodeId) -> TreeHashBuilder {
+    fn for_vnode(id: VnodeId) -> TreeHashBuilder {
         TreeHashBuilder {
             hashes: TreeHashes {
                 tree: Tree::detailed(),
                 own_keys: 0,
             },
-            next: Some(leaves::of_vnode(id).from),
+            next: Some(leaves::vnode_bounds(id).from),
         }
     }
 }
@@ -202,7 +202,7 @@ impl<W> Replica<W> {
             .get(&id)
             .and_then(|vnode| vnode.hashes.loading.as_ref());
         let from = loading.and_then(|loading| loading.next.as_deref());
-        leaves::prefetch_targets(leaves::of_vnode(id).resumed_at(from), units)
+        leaves::prefetch_targets(leaves::vnode_bounds(id).resumed_at(from), units)
     }
 
     /// The rows that the next [`Replica::load_root`] reads, if anything.
@@ -225,8 +225,8 @@ impl<W> Replica<W> {
         let mut loading = state
             .loading
             .take()
-            .unwrap_or_else(|| TreeHashBuilder::of_leaves(id));
-        let bounds = leaves::of_vnode(id).resumed_at(loading.next.take().as_deref());
+            .unwrap_or_else(|| TreeHashBuilder::for_vnode(id));
+        let bounds = leaves::vnode_bounds(id).resumed_at(loading.next.take().as_deref());
         let mut remaining = units.max(1);
         let visited = leaves::visit(&*self.storage, &bounds, |row, digest| {
             if remaining == 0 {

@@ -10,7 +10,7 @@ use crate::time::Time;
 /// Loads the Merkle trees of some vnodes, and returns their root hashes.
 #[derive(Debug)]
 pub(crate) struct RootHashJob {
-    /// `None` for a vnode that this node does not hold.
+    /// The requested vnodes, with `None` for each that this node does not hold.
     vnodes: Vec<Option<VnodeId>>,
     /// The roots so far, in the order of `vnodes`. `None` if there is no root to return.
     roots: Vec<Option<u128>>,
@@ -31,7 +31,8 @@ impl RootHashJob {
         self.vnodes.iter().copied().flatten()
     }
 
-    /// The rows that the next slice reads: the leaves of one tree, and any unloaded dot clocks.
+    /// The rows that the next time slice reads: the leaves of one tree, and any unloaded dot
+    /// clocks.
     pub(crate) fn prefetch_targets<W>(
         &self,
         now: Time,
@@ -53,8 +54,9 @@ impl RootHashJob {
         targets
     }
 
-    /// Loads at most `units` units of one tree. Returns `None` if the job is not finished.
-    pub(crate) fn slice<W>(
+    /// Continues loading one Merkle tree for at most `units` work units. Returns `None` if the job
+    /// is not finished.
+    pub(crate) fn run_next_slice<W>(
         &mut self,
         now: Time,
         replica: &mut Replica<W>,

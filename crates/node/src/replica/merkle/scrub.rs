@@ -15,7 +15,7 @@ impl<W> Replica<W> {
     pub(crate) fn begin_scrub(&mut self, id: VnodeId) {
         self.vnode_state(id).record_hashes = Some(TreeHashBuilder {
             hashes: TreeHashes::default(),
-            next: Some(records::of_partition(id.partition).from),
+            next: Some(records::partition_bounds(id.partition).from),
         });
     }
 

@@ -5,18 +5,18 @@
 
 use quorate_protocol::{BucketId, VnodeId};
 
-/// How many groups are counted at the same time. A group with more than 1/64 of a partition's data
-/// always has a counter.
+/// How many key groups per partition have a size counter at the same time. A group with more than
+/// 1/64 of the partition's data always has one.
 const COUNTERS: usize = 64;
 
 /// The size of a partition, as measured by its last scrub.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionSize {
-    /// The bytes of its keys and live values.
+    /// The total size of the partition's keys and live values.
     pub(crate) bytes: u64,
-    /// The number of its records.
+    /// The number of records in the partition.
     pub(crate) records: u64,
-    /// Its largest groups.
+    /// The size counters of the partition's largest key groups.
     counters: Vec<Counter>,
 }
 

@@ -1,5 +1,5 @@
 //! The leaves of this replica's Merkle trees. Every commit updates them, and they are read in
-//! slices.
+//! time slices.
 //!
 //! Each record with a live value has a leaf: a small row, sorted by key hash, that is written in
 //! the same batch as the record. It holds a digest of the record's live dots, their expiry times,
@@ -28,13 +28,13 @@ use crate::replica::units::{SEEK_UNITS, rejected};
 impl<W> Replica<W> {
     /// Returns a key's leaf digest, if any. A corrupt leaf counts as missing, and triggers a
     /// recomputation of the in-memory tree, which may be wrong.
-    pub(in crate::replica) fn leaf_of(
+    pub(in crate::replica) fn leaf_digest(
         &mut self,
         id: VnodeId,
         bucket: BucketId,
         key: &[u8],
     ) -> Result<Option<Digest>, Rejection> {
-        match leaves::get(self.storage(), Leaf::of(KeyRef::new(id, bucket, key))) {
+        match leaves::get(self.storage(), Leaf::for_key(KeyRef::new(id, bucket, key))) {
             Err(StorageError::Corrupt { .. }) => {
                 self.vnode_state(id).hashes.reload(id);
                 Ok(None)
@@ -61,7 +61,7 @@ impl<W> Replica<W> {
         let Ok(record) = self.load_record(id, bucket, key) else {
             return false;
         };
-        if RecordIndexInfo::of(&record).digest().is_none() {
+        if RecordIndexInfo::from_record(&record).digest().is_none() {
             // The key had a leaf, so its record must have had live values.
             let key = Bytes::copy_from_slice(key);
             self.mark_corrupt(id, bucket, &key, CorruptionKind::LostRecord);
@@ -87,7 +87,7 @@ impl<W> Replica<W> {
         after: Option<Digest>,
         batch: &mut Batch,
     ) {
-        let changed = Leaf::of(KeyRef::new(id, bucket, key));
+        let changed = Leaf::for_key(KeyRef::new(id, bucket, key));
         self.apply_leaf_change(changed, before, after);
         leaves::put(changed, after, batch);
     }
@@ -127,14 +127,14 @@ impl<W> Replica<W> {
     /// Returns the hashes of a range's children, if they are in memory and the range has too many
     /// keys to list.
     fn cached_hashes(&self, id: VnodeId, range: Range) -> Option<Vec<(u8, u128)>> {
-        let (keys, hashes) = self.hashes(id)?.tree.hashes_in(range)?;
+        let (keys, hashes) = self.hashes(id)?.tree.cached_range_hashes(range)?;
         (keys > RANGE_KEYS_MAX as u64).then(|| to_wire(hashes))
     }
 
     /// Estimates how many leaves a replica of this vnode must read to hash a range's children.
     pub(crate) fn leaves_to_read(&self, id: VnodeId, range: Range) -> u64 {
         match self.hashes(id) {
-            Some(TreeHashes { tree, .. }) if tree.hashes_in(range).is_none() => {
+            Some(TreeHashes { tree, .. }) if tree.cached_range_hashes(range).is_none() => {
                 let bits = 8 * u32::from(range.depth());
                 tree.count().checked_shr(bits).unwrap_or(0)
             }
@@ -196,7 +196,7 @@ impl RangeHashJob {
         }
     }
 
-    /// The rows that the next slice reads.
+    /// The rows that the next time slice reads.
     pub(crate) fn prefetch_targets<W>(
         &self,
         replica: &Replica<W>,
@@ -206,7 +206,7 @@ impl RangeHashJob {
         let ranges = self.rest.iter().rev().take(units.div_ceil(SEEK_UNITS));
         ranges
             .filter_map(|range| {
-                let bounds = leaves::in_range(self.vnode, *range).resumed_at(from.take());
+                let bounds = leaves::range_bounds(self.vnode, *range).resumed_at(from.take());
                 let needs_scan = replica.cached_hashes(self.vnode, *range).is_none();
                 needs_scan.then(|| leaves::prefetch_targets(bounds, units))
             })
@@ -214,7 +214,7 @@ impl RangeHashJob {
     }
 
     /// Reads about `units` more leaves. Returns the reply when the job is done.
-    pub(crate) fn slice<W>(
+    pub(crate) fn run_next_slice<W>(
         &mut self,
         replica: &mut Replica<W>,
         units: usize,
@@ -233,7 +233,7 @@ impl RangeHashJob {
                 continue;
             }
             let from = self.from.take();
-            let bounds = leaves::in_range(self.vnode, range).resumed_at(from.as_deref());
+            let bounds = leaves::range_bounds(self.vnode, range).resumed_at(from.as_deref());
             let found = &mut self.found;
             let mut resume_at = None;
             let visited = leaves::visit(replica.storage(), &bounds, |row, digest| {
@@ -327,8 +327,8 @@ impl TreeDiff {
         remote: &RangeSummary,
     ) {
         if let (RangeSummary::Keys(local), RangeSummary::Keys(remote)) = (local, remote) {
-            let local = sorted(local);
-            let remote = sorted(remote);
+            let local = sorted_keys(local);
+            let remote = sorted_keys(remote);
             let mut keys = keys_missing_from(&remote, &local);
             keys.extend(keys_missing_from(&local, &remote));
             keys.sort();
@@ -355,7 +355,7 @@ fn keys_missing_from(known: &[&KeyDigest], candidates: &[&KeyDigest]) -> Vec<(Bu
         .collect()
 }
 
-fn sorted(keys: &[KeyDigest]) -> Vec<&KeyDigest> {
+fn sorted_keys(keys: &[KeyDigest]) -> Vec<&KeyDigest> {
     let mut keys: Vec<&KeyDigest> = keys.iter().collect();
     keys.sort();
     keys

@@ -29,7 +29,7 @@ pub(crate) struct LeafPage {
 pub(crate) struct RecordSample {
     pub(crate) count: u64,
     pub(crate) bytes: u64,
-    /// The cost of reading the sample.
+    /// The cost of reading the sample, in work units.
     pub(crate) units: usize,
 }
 
@@ -67,19 +67,19 @@ impl<W> Replica<W> {
         is_wanted: impl Fn(BucketId) -> bool,
     ) -> Result<u64, StorageError> {
         let mut keys = 0;
-        leaves::visit(self.storage(), &leaves::of_vnode(vnode), |row, _| {
+        leaves::visit(self.storage(), &leaves::vnode_bounds(vnode), |row, _| {
             keys += u64::from(Leaf::parse(row).is_some_and(|leaf| is_wanted(leaf.at.bucket)));
             ControlFlow::Continue(())
         })?;
         Ok(keys)
     }
 
-    /// Samples the records of the first leaves of these vnodes, for about `units` units. Skips
-    /// unreadable rows.
+    /// Samples the records of the first Merkle leaves of these vnodes, for about `units` work
+    /// units. Skips unreadable rows.
     pub(crate) fn sample_records(&self, vnodes: &[VnodeId], units: usize) -> RecordSample {
         let mut sample = RecordSample::default();
         for vnode in vnodes {
-            let page = self.leaf_page(&leaves::of_vnode(*vnode), SAMPLED_RECORDS_PER_VNODE);
+            let page = self.leaf_page(&leaves::vnode_bounds(*vnode), SAMPLED_RECORDS_PER_VNODE);
             for leaf in page.rows.iter().filter_map(|row| Leaf::parse(row)) {
                 sample.units += SEEK_UNITS;
                 if let Ok(record) = records::get_encoded(self.storage(), leaf.at) {

@@ -39,7 +39,7 @@ impl<W> Replica<W> {
     ///
     /// Returns `None` if the key is not cached or has a different kind, or if the replies are
     /// larger than the record. The pending read then holds the record instead.
-    pub(crate) fn speculate(
+    pub(crate) fn run_speculative_read(
         &mut self,
         key_ref: KeyRef<'_>,
         rules: &dyn ValueSemantics,

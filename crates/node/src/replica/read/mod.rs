@@ -25,7 +25,7 @@ pub(crate) struct LocalCopy {
     pub(crate) checksum: u128,
 }
 
-/// Unlike a [`Digest`], the checksum of an encoded record also covers its tombstones.
+/// Returns the checksum of an encoded record. Unlike a [`Digest`], it also covers the tombstones.
 fn checksum(encoded: &[u8]) -> u128 {
     let mut bytes = [0; 16];
     blake3::Hasher::new()
@@ -55,7 +55,7 @@ impl<W> Replica<W> {
     /// The reply to a read, whether or not the record is on disk yet. It includes expired values,
     /// because another replica may know a later expiry time.
     fn read_reply(&mut self, read: &ReadRequest) -> ReplicaReply {
-        let permission = Permission::to_read(read.strict);
+        let permission = Permission::for_read(read.strict);
         if let Err(rejection) = self.check_key(permission, read.vnode, read.bucket, &read.key) {
             return ReplicaReply::Rejected(rejection);
         }
@@ -110,7 +110,7 @@ impl<W> Replica<W> {
             let key_ref = KeyRef::new(vnode, bucket, key);
             rows.extend(prefetch::record(key_ref));
             if self.residual(vnode).is_some() {
-                rows.push(residual::row_of(key_ref));
+                rows.push(residual::row_for_key(key_ref));
             }
         }
         rows

@@ -14,8 +14,8 @@
 //! (see `empty_ranges`).
 //!
 //! *Invariant:* a scan of a single partition, or of a bucket with groups, returns a point-in-time
-//! view of each partition. If a partition changes between two slices, the result ends where the
-//! first slice ended.
+//! view of each partition. If a partition changes between two time slices, the result ends where
+//! the first slice ended.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -59,8 +59,9 @@ const PASSED_MAX: usize = 20_000;
 /// replica that sends only digests would read a thousand large sets for a page with room for three.
 const PASSED_ITEMS: usize = 16;
 
-/// A scan stops extending shares once it has read this many times its limit. Otherwise each
-/// partition might read a whole page, only for the next one to displace it.
+/// A scan stops reading past a partition's share to finish a key group once it has read this many
+/// times its key limit. Otherwise each partition might read a whole page, only for the next
+/// partition to displace it.
 const EXTENDED_PAGES_MAX: usize = 12;
 
 /// The digest of a key without a visible value.
@@ -69,7 +70,7 @@ pub(crate) const NO_VALUE: u64 = 0;
 /// Scans with a limit of at most this many keys populate the storage engine's block cache.
 const HOT_KEYS_MAX: usize = 1_000;
 
-/// How many partitions are prefetched for the first slice.
+/// How many partitions are prefetched for the first time slice.
 const PREFETCHED_FIRST: usize = 8;
 
 /// The keys that a listing covers, and their order.
@@ -85,7 +86,7 @@ pub(crate) struct KeyRange {
 
 impl KeyRange {
     /// The keys that a scan covers.
-    pub(crate) fn of(scan: &ScanRequest) -> Self {
+    pub(crate) fn for_scan(scan: &ScanRequest) -> Self {
         KeyRange {
             from: scan.from.clone(),
             to: scan.to.clone(),
@@ -180,7 +181,8 @@ pub(crate) struct ScanJob {
     listed: BTreeSet<Bytes>,
     /// Whether the scan covers a single partition, and so finds its entries in order.
     is_single: bool,
-    /// Whether it returns the records of one partition without an upper bound.
+    /// Whether the scan returns the records of one partition without an upper bound, as for a
+    /// backup.
     is_backup: bool,
     /// Whether each partition needs a point-in-time view, because an atomic batch may change it.
     is_atomic: bool,
@@ -191,18 +193,18 @@ pub(crate) struct ScanJob {
     rest: Vec<Partition>,
     /// The position in the partition that is being read.
     reading: Option<Cursor>,
-    /// The entries found so far. Those beyond the horizon are dropped before the reply.
+    /// The entries found so far. Those beyond `horizon` are dropped before the reply.
     found: Vec<ScanEntry>,
     bytes: usize,
     /// The number of entries read so far, including dropped ones.
     keys_read: usize,
     /// `found` is complete up to this key. `None` if no partition has been truncated yet.
     horizon: Option<Bytes>,
-    /// How many further partitions the next slice may begin, because they were prefetched. `None`
-    /// if nothing was prefetched for it.
+    /// How many further partitions the next time slice may begin, because their rows were
+    /// prefetched. `None` if nothing was prefetched for that slice.
     prefetched: Option<usize>,
-    /// How many partitions to prefetch for the next slice: twice as many as the last slice started,
-    /// because a slice covers only a few partitions if their records are large.
+    /// How many partitions to prefetch for the next time slice: twice as many as the last slice
+    /// started, because a slice covers only a few partitions if their records are large.
     to_prefetch: usize,
 }
 
@@ -210,9 +212,10 @@ pub(crate) struct ScanJob {
 #[derive(Clone, Debug)]
 struct PartitionBudget {
     keys: usize,
-    /// Records have their own limit, because a partition may be full of deleted keys.
+    /// How many further records may be read. This limit is separate from `keys`, because a
+    /// partition may be full of deleted keys.
     records: usize,
-    /// How many further keys the last group may have.
+    /// How many further keys may be read to finish the last key group, once `keys` is 0.
     extension: usize,
     grouping: KeyGrouping,
     /// The common prefix of the last group, once `keys` is 0.
@@ -251,7 +254,7 @@ struct Cursor {
 enum StopReason {
     /// The partition has used up its share, or the reply is full.
     Truncate,
-    /// The scan resumes later, because the slice has done enough work or a cached empty range
+    /// The scan resumes later, because the time slice has done enough work or a cached empty range
     /// follows.
     Pause,
 }
@@ -312,7 +315,7 @@ impl ScanJob {
             keyspace: scan.keyspace,
             bucket: scan.bucket,
             rules: rules_of(scan.kind),
-            range: KeyRange::of(scan),
+            range: KeyRange::for_scan(scan),
             limit,
             records: scan.records,
             listed: scan.listed.iter().cloned().collect(),
@@ -347,14 +350,14 @@ impl ScanJob {
         self.is_backup || self.limit > LIST_KEYS_DEFAULT as usize || self.bytes > BULK_BYTES_MIN
     }
 
-    /// Whether the first slice may run without the scheduler, as for a range of one group.
+    /// Whether the first time slice may run without the scheduler, as for a range of one group.
     pub(crate) fn may_begin_immediately(&self) -> bool {
         self.is_single && !self.is_backup
     }
 
     /// Scans about `units` more records, and at least one, skipping expired values. Returns the
     /// reply when the scan is done.
-    pub(crate) fn slice<W>(
+    pub(crate) fn run_next_slice<W>(
         &mut self,
         replica: &mut Replica<W>,
         units: usize,
@@ -372,7 +375,7 @@ impl ScanJob {
                 return Some(ReplicaReply::Scanned(self.finish()));
             };
             units -= SEEK_UNITS;
-            match self.read(replica, &mut cursor, &mut units) {
+            match self.scan_partition(replica, &mut cursor, &mut units) {
                 Ok(true) => {
                     self.reading = Some(cursor);
                     // The scan may jump over an empty range, and so leave the prefetched rows.
@@ -390,7 +393,7 @@ impl ScanJob {
         None
     }
 
-    /// Returns the rows that the next slice reads, and limits that slice to their partitions.
+    /// Returns the rows that the next time slice reads, and limits that slice to their partitions.
     pub(crate) fn prefetch_targets<W>(
         &mut self,
         replica: &Replica<W>,
@@ -403,14 +406,14 @@ impl ScanJob {
             .iter()
             .rev()
             .take(count)
-            .map(|partition| self.cursor_of(*partition))
+            .map(|partition| self.partition_start_cursor(*partition))
             .collect();
         let rules = self.rules;
         let now_ms = replica.wall_clock.now_ms;
         let mut targets = Vec::new();
         for cursor in self.reading.iter().chain(&next) {
             let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
-            let range = self.range_of(cursor);
+            let range = self.remaining_range(cursor);
             let rows = replica
                 .empty_ranges
                 .skip(range.rows(&bucket), range.reverse);
@@ -419,14 +422,15 @@ impl ScanJob {
             let vnode = self.vnode(cursor.partition);
             let visitor = move |row: &[u8], record: &[u8], extra_rows: &mut Vec<_>| {
                 extra_rows.extend(prefetch::snapshot(row, record));
-                // A head does not reveal whether its key is listed, so the scan may go further.
+                // A large record's head row does not reveal whether its key is listed, so the scan
+                // may go further.
                 let is_listed = !snapshots::is_head(record)
                     && Record::has_values(record)
                     && rules
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
                 units = units.saturating_sub(cost(record));
-                if budget.consume(bucket.key_of(row), is_listed, 1) || units == 0 {
+                if budget.consume(bucket.client_key(row), is_listed, 1) || units == 0 {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
@@ -444,8 +448,8 @@ impl ScanJob {
         targets
     }
 
-    /// Ends the scan of a partition if its vnode has changed since the last slice. Otherwise the
-    /// result could contain only part of an atomic batch.
+    /// Ends the scan of a partition if its vnode has changed since the last time slice. Otherwise
+    /// the result could contain only part of an atomic batch.
     fn end_if_changed<W>(&mut self, replica: &Replica<W>) {
         if let Some(cursor) = &self.reading
             && let Some((last, changes)) = &cursor.paused
@@ -469,11 +473,15 @@ impl ScanJob {
 
     fn next_cursor(&mut self) -> Option<Cursor> {
         let reading = self.reading.take();
-        reading.or_else(|| self.rest.pop().map(|partition| self.cursor_of(partition)))
+        reading.or_else(|| {
+            self.rest
+                .pop()
+                .map(|partition| self.partition_start_cursor(partition))
+        })
     }
 
     /// Returns a cursor at the start of a partition.
-    fn cursor_of(&self, partition: Partition) -> Cursor {
+    fn partition_start_cursor(&self, partition: Partition) -> Cursor {
         Cursor {
             partition,
             range: self.range.clone(),
@@ -483,7 +491,7 @@ impl ScanJob {
     }
 
     /// The keys from a cursor to the horizon.
-    fn range_of(&self, cursor: &Cursor) -> KeyRange {
+    fn remaining_range(&self, cursor: &Cursor) -> KeyRange {
         match &self.horizon {
             Some(horizon) => cursor.range.clone().up_to(horizon),
             None => cursor.range.clone(),
@@ -491,7 +499,7 @@ impl ScanJob {
     }
 
     /// Continues the scan of one partition. Returns whether it may have more to read.
-    fn read<W>(
+    fn scan_partition<W>(
         &mut self,
         replica: &mut Replica<W>,
         cursor: &mut Cursor,
@@ -506,7 +514,7 @@ impl ScanJob {
             ..
         } = replica;
         let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
-        let range = self.range_of(cursor);
+        let range = self.remaining_range(cursor);
         let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
         let mut run = TombstoneRun::default();
@@ -522,7 +530,7 @@ impl ScanJob {
                     return ControlFlow::Break(());
                 }
             };
-            let key = bucket.key_of(row);
+            let key = bucket.client_key(row);
             let weight = if self.is_single {
                 1 + Record::decode_value_count(record) / PASSED_ITEMS
             } else {

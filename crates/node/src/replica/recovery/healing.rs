@@ -2,7 +2,8 @@
 //! whether missing values were deleted.
 //!
 //! *Invariant (R3):* a value that was seen but is now absent can reappear only through
-//! [`Replica::restore`], or through [`Replica::repair_record`] if its key was marked as corrupt.
+//! [`Replica::restore_lost_values`], or through [`Replica::repair_record`] if its key was marked as
+//! corrupt.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +33,7 @@ const FOUND_DELETED_MAX: usize = 16 * 1024;
 impl<W> Replica<W> {
     /// The state of a vnode. It is never `Bootstrapping`, because that depends on the layouts. The
     /// difference matters only for Paxos votes.
-    fn lifecycle_state_of_vnode(&self, vnode: VnodeId) -> VnodeState {
+    fn vnode_lifecycle_state(&self, vnode: VnodeId) -> VnodeState {
         if self.is_complete(vnode) {
             VnodeState::Complete
         } else {
@@ -43,13 +44,13 @@ impl<W> Replica<W> {
     /// Whether a vnode has a permission.
     pub(crate) fn may(&self, permission: Permission, vnode: VnodeId) -> bool {
         self.member_state
-            .allows_for(permission, self.lifecycle_state_of_vnode(vnode))
+            .allows_for(permission, self.vnode_lifecycle_state(vnode))
     }
 
     /// Like [`Replica::may`], but returns the reason for a denial.
     pub(crate) fn check(&self, permission: Permission, vnode: VnodeId) -> Result<(), Rejection> {
         self.member_state
-            .check_for(permission, self.lifecycle_state_of_vnode(vnode))
+            .check_for(permission, self.vnode_lifecycle_state(vnode))
     }
 
     /// Like [`Replica::check`], but also rejects a key whose record is corrupt.
@@ -152,8 +153,8 @@ impl<W> Replica<W> {
         key: &[u8],
         record: &Record,
     ) -> Result<bool, Rejection> {
-        let stored = self.leaf_of(vnode, bucket, key)?;
-        let expected = RecordIndexInfo::of(record).digest();
+        let stored = self.leaf_digest(vnode, bucket, key)?;
+        let expected = RecordIndexInfo::from_record(record).digest();
         if stored == expected {
             return Ok(false);
         }
@@ -180,7 +181,7 @@ impl<W> Replica<W> {
         }
         let record = self.load_record(request.vnode, request.bucket, &request.key)?;
         let residual = self
-            .residual_tombstones_of(request.vnode, request.bucket, &request.key)
+            .key_residual_tombstones(request.vnode, request.bucket, &request.key)
             .map_err(|e| unreadable(&e))?;
         let vnode_dots = self.vnode(request.vnode)?;
         let clock = vnode_dots.clock();
@@ -224,9 +225,9 @@ impl<W> Replica<W> {
         key: &[u8],
         dots: &DotSet,
     ) -> Result<DotSet, Rejection> {
-        let residual = self.residual_tombstones_of(vnode, bucket, key);
+        let residual = self.key_residual_tombstones(vnode, bucket, key);
         let mut known = dots.intersection(&residual.map_err(|e| unreadable(&e))?);
-        known.join(&self.vnode_unchecked(vnode)?.seen().among(dots));
+        known.join(&self.vnode_unchecked(vnode)?.seen().intersect_with(dots));
         Ok(known)
     }
 
@@ -282,7 +283,7 @@ impl<W> Replica<W> {
         if unknown.is_empty() {
             return Ok(false);
         }
-        let residual = self.residual_tombstones_of(vnode, bucket, key);
+        let residual = self.key_residual_tombstones(vnode, bucket, key);
         let key_tombstones = Union(record.tombstones(), residual.map_err(|e| unreadable(&e))?);
         Ok(!Union(self.vnode(vnode)?.seen(), key_tombstones)
             .uncovered(&unknown)
@@ -348,7 +349,7 @@ impl<W> Replica<W> {
     /// live here or elsewhere. So are its other values, which may have replaced the removed ones,
     /// so that neither would be visible without them. If one of those needs its own missing-value
     /// check, nothing is restored until that has run.
-    pub(crate) fn restore(
+    pub(crate) fn restore_lost_values(
         &mut self,
         vnode: VnodeId,
         bucket: BucketId,
@@ -358,9 +359,9 @@ impl<W> Replica<W> {
     ) -> Result<bool, Rejection> {
         self.reserve_repair_space(bucket, key, theirs)?;
         let mut record = self.load_record(vnode, bucket, key)?;
-        let before = RecordIndexInfo::of(&record);
+        let before = RecordIndexInfo::from_record(&record);
         let residual = self
-            .residual_tombstones_of(vnode, bucket, key)
+            .key_residual_tombstones(vnode, bucket, key)
             .map_err(|e| unreadable(&e))?;
         let seen = Union(self.vnode(vnode)?.seen(), residual);
         let is_missing = |dot: Dot| {

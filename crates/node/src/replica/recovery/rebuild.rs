@@ -37,12 +37,12 @@ impl RebuildJob {
     pub(crate) fn new(vnode: VnodeId) -> Self {
         RebuildJob {
             vnode,
-            from: records::of_partition(vnode.partition).from,
+            from: records::partition_bounds(vnode.partition).from,
             found: PagedDotSet::default(),
         }
     }
 
-    /// The rows that the next [`RebuildJob::read`] reads.
+    /// The rows that the next [`RebuildJob::scan_next_slice`] reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> PrefetchTarget {
         prefetch::records(self.vnode.partition, &self.from, units)
     }
@@ -51,12 +51,12 @@ impl RebuildJob {
     ///
     /// This also collects the dots of other keyspaces in the partition, which is harmless, because
     /// no dot belongs to two keyspaces.
-    pub(crate) fn read<W>(
+    pub(crate) fn scan_next_slice<W>(
         &mut self,
         replica: &Replica<W>,
         mut units: usize,
     ) -> Result<bool, StorageError> {
-        let bounds = records::of_partition(self.vnode.partition).resumed_at(Some(&self.from));
+        let bounds = records::partition_bounds(self.vnode.partition).resumed_at(Some(&self.from));
         let found = &mut self.found;
         let mut next_row = None;
         let mut failure = None;
@@ -129,7 +129,11 @@ impl<W> Replica<W> {
 
     /// Installs a new clock, built from the readable pages of the old one and the dots `found` in
     /// the vnode's records. Mark the vnode as incomplete first.
-    pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDotSet) -> Result<(), StorageError> {
+    pub(crate) fn install_rebuilt_clock(
+        &mut self,
+        id: VnodeId,
+        found: &PagedDotSet,
+    ) -> Result<(), StorageError> {
         let (mut dots, corrupt) = VnodeDots::salvage(&*self.storage, id)?;
         let mut batch = Batch::new();
         for page in corrupt {

@@ -150,14 +150,14 @@ impl RollbackDetector {
     }
 
     /// The highest commit number that this node remembers for a peer.
-    pub(crate) fn highest_commit_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn highest_known_commit(&self, node: NodeId) -> u64 {
         let known = self.peer_commits.get(&node);
         known.map_or(0, |k| k.before.max(k.number))
     }
 
     /// The id of a peer's latest run. It is 0 for this node, and for a peer that has not reported
     /// yet.
-    pub(crate) fn run_id_of(&self, node: NodeId) -> u128 {
+    pub(crate) fn peer_run_id(&self, node: NodeId) -> u128 {
         self.peer_commits.get(&node).map_or(0, |known| known.open)
     }
 
@@ -194,7 +194,7 @@ impl RollbackDetector {
     /// caller must record the loss.
     pub(crate) fn check_for_loss(&mut self, peer: NodeId, before: u64) -> bool {
         self.responders.insert(peer);
-        self.verify(true);
+        self.update_verification_state(true);
         before > self.base
     }
 
@@ -214,12 +214,12 @@ impl RollbackDetector {
             self.state = LifecycleState::Verifying;
         }
         self.verifiers = Some(verifiers);
-        self.verify(true);
+        self.update_verification_state(true);
     }
 
     /// Marks the node as verified if enough peers have responded. With `awaits_all`, every witness
     /// must have responded, because the fastest ones may have missed reports.
-    fn verify(&mut self, awaits_all: bool) {
+    fn update_verification_state(&mut self, awaits_all: bool) {
         if self.state != LifecycleState::Active
             && let Some(verifiers) = &self.verifiers
             && (!awaits_all || verifiers.witnesses.is_subset(&self.responders))
@@ -235,7 +235,7 @@ impl RollbackDetector {
     /// This also lets a node in a partitioned region serve reads, given responses from half of the
     /// region's other nodes, half of its witnesses there, and all reachable nodes.
     pub(crate) fn verify_after_timeout(&mut self, reachable: &BTreeSet<NodeId>) {
-        self.verify(false);
+        self.update_verification_state(false);
         if self.state == LifecycleState::Verifying
             && let Some(verifiers) = &self.verifiers
         {
@@ -272,14 +272,14 @@ impl<W> Replica<W> {
         self.rollback.state()
     }
 
-    /// See [`RollbackDetector::highest_commit_of`].
-    pub(crate) fn commits_known_of(&self, node: NodeId) -> u64 {
-        self.rollback.highest_commit_of(node)
+    /// See [`RollbackDetector::highest_known_commit`].
+    pub(crate) fn highest_known_commit(&self, node: NodeId) -> u64 {
+        self.rollback.highest_known_commit(node)
     }
 
-    /// See [`RollbackDetector::run_id_of`].
-    pub(crate) fn run_id_of(&self, node: NodeId) -> u128 {
-        self.rollback.run_id_of(node)
+    /// See [`RollbackDetector::peer_run_id`].
+    pub(crate) fn peer_run_id(&self, node: NodeId) -> u128 {
+        self.rollback.peer_run_id(node)
     }
 
     /// How often this node has lost state.
@@ -411,7 +411,7 @@ mod tests {
         }
         assert!(!detects_rollback(&mut rollback, &mut Batch::new()));
         assert_eq!(rollback.state(), LifecycleState::Active);
-        // Nodes that join do not make it unverified again.
+        // Nodes that join later do not make this node unverified again.
         rollback.set_verifiers(verifiers(&[], &[2, 3, 4, 5, 6, 7, 8]));
         assert_eq!(rollback.state(), LifecycleState::Active);
         let copy = disk.copy();

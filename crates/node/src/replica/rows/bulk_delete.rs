@@ -36,13 +36,13 @@ fn row_cost(family: Family, value: &[u8]) -> usize {
 }
 
 /// Deletes the records of some buckets in one partition. A second pass deletes the remaining
-/// snapshots, whose heads were lost or removed by a range delete.
+/// snapshots, whose head rows were lost or removed by a range delete.
 ///
 /// *Invariant (R6):* a range delete covers only one partition and one bucket id, because
 /// neighbouring buckets may belong to another keyspace.
 #[derive(Debug)]
 pub(crate) struct RecordDeletion {
-    /// The family of the current pass.
+    /// The column family that the current pass deletes from.
     family: Family,
     /// The keys that each pass covers.
     bounds: Bounds,
@@ -52,7 +52,7 @@ pub(crate) struct RecordDeletion {
     deleted: Option<(BucketId, usize)>,
 }
 
-/// What a slice of a [`RecordDeletion`] has deleted.
+/// What a time slice of a [`RecordDeletion`] has deleted.
 #[derive(Debug, Default)]
 pub(crate) struct DeletionBatch {
     /// The records of the point deletes.
@@ -66,7 +66,7 @@ pub(crate) struct DeletionBatch {
 pub(crate) struct DeletedRecord {
     pub(crate) bucket: BucketId,
     pub(crate) key: Bytes,
-    /// Empty if the record is corrupt.
+    /// The encoded record, or an empty buffer if it is corrupt.
     pub(crate) record: Bytes,
 }
 
@@ -80,13 +80,13 @@ impl RecordDeletion {
         }
     }
 
-    /// Covers all buckets of a partition.
-    pub(crate) fn of_partition(partition: Partition) -> Self {
-        Self::new(Family::Records, records::of_partition(partition))
+    /// Creates a deletion of the records of all buckets in a partition.
+    pub(crate) fn for_partition(partition: Partition) -> Self {
+        Self::new(Family::Records, records::partition_bounds(partition))
     }
 
-    /// Covers these bucket generations in a partition.
-    pub(crate) fn of_buckets(partition: Partition, buckets: &Range<BucketId>) -> Self {
+    /// Creates a deletion of the records of these bucket generations in a partition.
+    pub(crate) fn for_buckets(partition: Partition, buckets: &Range<BucketId>) -> Self {
         let from = keys::bucket_prefix(partition, buckets.start);
         let to = keys::bucket_prefix(partition, buckets.end);
         Self::new(Family::Records, Bounds { from, to: Some(to) })
@@ -96,7 +96,8 @@ impl RecordDeletion {
         self.rest.is_none()
     }
 
-    /// The rows that the next slice may read, regardless of the selected buckets. `None` when done.
+    /// The rows that the next time slice may read, regardless of the selected buckets. `None` when
+    /// done.
     pub(crate) fn scan_targets(&self, units: usize) -> Option<PrefetchTarget> {
         let family = self.family;
         let bounds = self.rest.clone()?;
@@ -108,8 +109,8 @@ impl RecordDeletion {
         ))
     }
 
-    /// The rows that the next slice reads: its records, their tombstone index rows in the vnodes
-    /// `with_tombstones`, and their leaves in the vnodes `with_leaves`.
+    /// The rows that the next time slice reads: its records, their tombstone index rows in the
+    /// vnodes `with_tombstones`, and their leaves in the vnodes `with_leaves`.
     pub(crate) fn prefetch_targets(
         &self,
         with_tombstones: Vec<VnodeId>,
@@ -145,7 +146,7 @@ impl RecordDeletion {
     /// # Errors
     /// Fails on a transient read error, or on corrupt data that cannot be skipped. The caller must
     /// then discard the batch.
-    pub(crate) fn slice(
+    pub(crate) fn delete_next_slice(
         &mut self,
         storage: &dyn Storage,
         units: usize,
@@ -212,7 +213,7 @@ impl RecordDeletion {
             }
             // A corrupt record's expiry index rows are left for the sweep to delete when they
             // expire.
-            for expiry in Record::expiries_of(&record).unwrap_or_default() {
+            for expiry in Record::decode_expiry_times(&record).unwrap_or_default() {
                 batch.delete(Family::Expiries, keys::expiry(expiry, &row));
             }
             found.records.push(DeletedRecord {
@@ -244,20 +245,20 @@ pub(crate) struct IndexDeletion {
 }
 
 impl IndexDeletion {
-    /// Covers the expiry index, starting at `from`.
-    pub(crate) fn of_expiries(from: Vec<u8>) -> Self {
+    /// Creates a deletion that scans the expiry index, starting at `from`.
+    pub(crate) fn for_expiry_index(from: Vec<u8>) -> Self {
         IndexDeletion {
             family: Family::Expiries,
             rest: Some(Bounds { from, to: None }),
         }
     }
 
-    /// Covers the leaves of all keyspaces in a partition.
-    pub(crate) fn of_leaves(partition: Partition) -> Self {
+    /// Creates a deletion that scans the Merkle leaves of all keyspaces in a partition.
+    pub(crate) fn for_leaves(partition: Partition) -> Self {
         IndexDeletion {
             family: Family::Trees,
             // Leaf keys have the same partition prefix as record keys.
-            rest: Some(records::of_partition(partition)),
+            rest: Some(records::partition_bounds(partition)),
         }
     }
 
@@ -270,7 +271,7 @@ impl IndexDeletion {
         self.rest.is_none()
     }
 
-    /// The rows that the next slice reads.
+    /// The rows that the next time slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Option<PrefetchTarget> {
         let count = units * INDEX_ROWS_PER_UNIT;
         Some(prefetch::first_rows(self.family, self.rest.clone()?, count))
@@ -283,7 +284,7 @@ impl IndexDeletion {
     /// # Errors
     /// Fails without changing anything on a transient read error, or on corrupt data that cannot be
     /// skipped.
-    pub(crate) fn slice(
+    pub(crate) fn delete_next_slice(
         &mut self,
         storage: &dyn Storage,
         limits: &Limits,
@@ -297,8 +298,8 @@ impl IndexDeletion {
             return Ok(selected);
         };
         let rows_max = limits.slice_units * INDEX_ROWS_PER_UNIT;
-        // The slice ends once it has this many rows to delete and this many to keep. This limits
-        // the rows that are reinserted after a range delete.
+        // The time slice ends once it has this many rows to delete and this many to keep. This
+        // limits the rows that are reinserted after a range delete.
         let writes_max = limits.range_delete_rows_min.div_ceil(DELETED_PER_REWRITTEN);
         let visited = storage.visit(self.family, from, to.as_deref(), &mut |row, value| {
             let rows = if is_selected(row, value) {

@@ -41,7 +41,7 @@ pub(crate) fn read_page(
     mut units: usize,
     is_wanted: impl Fn(BucketId) -> bool,
 ) -> Result<RecordPage, StorageError> {
-    let Bounds { from, to: end } = records::of_partition_from(partition, from);
+    let Bounds { from, to: end } = records::partition_bounds_from(partition, from);
     let mut page = RecordPage {
         next: Some(from),
         ..RecordPage::default()

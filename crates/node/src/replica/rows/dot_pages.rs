@@ -35,7 +35,7 @@ pub(crate) fn load(
     vnode: VnodeId,
     mut load_page: impl FnMut(DotKind, PageId, &[u8]) -> bool,
 ) -> Result<Vec<CorruptPage>, StorageError> {
-    let Bounds { from, to } = Bounds::of_prefix(keys::vnode_prefix(vnode));
+    let Bounds { from, to } = Bounds::from_prefix(keys::vnode_prefix(vnode));
     let mut corrupt = Vec::new();
     let mut resume_at = Some(from);
     while let Some(from) = resume_at.take() {
@@ -76,6 +76,6 @@ pub(crate) fn put(
 
 /// Returns the prefetch target for a vnode's first `count` pages.
 pub(crate) fn prefetch_targets(vnode: VnodeId, count: usize) -> PrefetchTarget {
-    let bounds = Bounds::of_prefix(keys::vnode_prefix(vnode));
+    let bounds = Bounds::from_prefix(keys::vnode_prefix(vnode));
     prefetch::first_rows(Family::Vnodes, bounds, count)
 }

@@ -14,7 +14,7 @@ use crate::replica::units::SEEK_UNITS;
 
 /// Returns the sorted, distinct expiry times of a record's values. Does not allocate in the common
 /// case that there are none.
-pub(crate) fn times_of(record: &Record) -> Vec<u64> {
+pub(crate) fn distinct_expiry_times(record: &Record) -> Vec<u64> {
     let mut expiries: Vec<u64> = record
         .live()
         .iter()
@@ -27,23 +27,23 @@ pub(crate) fn times_of(record: &Record) -> Vec<u64> {
 }
 
 /// The position before the first row with this expiry time. Positions compare like their times.
-pub(crate) fn position_at(expires_ms: u64) -> [u8; 8] {
+pub(crate) fn position_for_expiry(expires_ms: u64) -> [u8; 8] {
     expires_ms.to_be_bytes()
 }
 
 /// The expiry time of a row or a position.
-pub(crate) fn time_of(row: &[u8]) -> Option<u64> {
+pub(crate) fn parse_expiry_time(row: &[u8]) -> Option<u64> {
     row.first_chunk().map(|ms| u64::from_be_bytes(*ms))
 }
 
 /// Returns the bucket of the record that an index row points to.
-pub(crate) fn bucket_of(row: &[u8]) -> Option<BucketId> {
-    Some(keys::parse_record(keys::record_of_expiry(row)?)?.1)
+pub(crate) fn parse_bucket(row: &[u8]) -> Option<BucketId> {
+    Some(keys::parse_record(keys::parse_expiry_record_key(row)?)?.1)
 }
 
 /// Returns the key of the record that an index row points to.
-pub(crate) fn key_of<'a>(row: &'a [u8], value: &[u8]) -> Option<KeyRef<'a>> {
-    let (partition, bucket, key) = keys::parse_record(keys::record_of_expiry(row)?)?;
+pub(crate) fn parse_key<'a>(row: &'a [u8], value: &[u8]) -> Option<KeyRef<'a>> {
+    let (partition, bucket, key) = keys::parse_record(keys::parse_expiry_record_key(row)?)?;
     let keyspace = KeyspaceId(u64::from_be_bytes(value.try_into().ok()?));
     Some(KeyRef::new(
         VnodeId {
@@ -84,7 +84,7 @@ pub(crate) fn visit(
 
 /// Returns the bounds of the rows that start at `from` and expire before `to_ms`.
 pub(crate) fn bounds(from: Vec<u8>, to_ms: u64) -> Bounds {
-    let to = Some(position_at(to_ms).to_vec());
+    let to = Some(position_for_expiry(to_ms).to_vec());
     Bounds { from, to }
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn bounds(from: Vec<u8>, to_ms: u64) -> Bounds {
 /// of work.
 pub(crate) fn targets_with_records(bounds: Bounds, units: usize) -> PrefetchTarget {
     prefetch::range(Family::Expiries, bounds, units, |row, value, extra_rows| {
-        if let Some(key_ref) = key_of(row, value) {
+        if let Some(key_ref) = parse_key(row, value) {
             extra_rows.extend(prefetch::record(key_ref));
         }
         SEEK_UNITS
@@ -112,9 +112,9 @@ pub(crate) fn targets_with_samples(
         bounds,
         rows_max,
         move |row, _, extra_rows| {
-            if extra_rows.len() < records_max && bucket_of(row).is_some_and(&is_sampled) {
+            if extra_rows.len() < records_max && parse_bucket(row).is_some_and(&is_sampled) {
                 extra_rows.extend(
-                    keys::record_of_expiry(row)
+                    keys::parse_expiry_record_key(row)
                         .map(|record_row| (Family::Records, record_row.to_vec())),
                 );
             }

@@ -18,14 +18,14 @@ use crate::small_map::SmallMap;
 pub(crate) struct HintUsage {
     /// The number of hints, one for each key.
     pub(crate) count: u64,
-    /// Their size in bytes, keys and records together.
+    /// The total size of the hints' keys and records, in bytes.
     pub(crate) bytes: u64,
 }
 
 /// A stored hint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Hint {
-    /// The key of its row.
+    /// The storage key of the hint.
     pub(crate) row: Bytes,
     /// The encoded record to hand off.
     pub(crate) record: Bytes,
@@ -55,7 +55,7 @@ impl HintKey {
 }
 
 /// Returns the storage key of a key's hint for `target`.
-pub(crate) fn row_of(target: NodeId, key_ref: KeyRef<'_>) -> Bytes {
+pub(crate) fn storage_key(target: NodeId, key_ref: KeyRef<'_>) -> Bytes {
     keys::hint(target, key_ref).into()
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn page(
     count: usize,
     bytes: usize,
 ) -> Result<HintPage, StorageError> {
-    let Bounds { from, to } = Bounds::of_prefix(keys::hint_prefix(target)).resumed_at(from);
+    let Bounds { from, to } = Bounds::from_prefix(keys::hint_prefix(target)).resumed_at(from);
     let mut found = Vec::new();
     let mut size = 0;
     let mut next = None;
@@ -169,7 +169,7 @@ pub(crate) fn hint_prefetch_targets(
     count: usize,
     bytes: usize,
 ) -> PrefetchTarget {
-    let bounds = Bounds::of_prefix(keys::hint_prefix(target)).resumed_at(from);
+    let bounds = Bounds::from_prefix(keys::hint_prefix(target)).resumed_at(from);
     let mut size = 0;
     prefetch::range(Family::Hints, bounds, count, move |row, record, _| {
         size += row.len() + record.len();

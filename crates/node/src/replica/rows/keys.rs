@@ -87,7 +87,7 @@ fn leaves_from(vnode: VnodeId, position: u64) -> Vec<u8> {
 }
 
 /// The lower and the upper bound for the keys of the leaves in a range of positions.
-pub(super) fn leaves_in(vnode: VnodeId, range: Range) -> Bounds {
+pub(super) fn leaf_bounds(vnode: VnodeId, range: Range) -> Bounds {
     let to = match range.last().checked_add(1) {
         Some(next) => Some(leaves_from(vnode, next)),
         None => prefix_end(&vnode_prefix(vnode)),
@@ -115,7 +115,7 @@ pub(super) fn tombstones(KeyRef { vnode, bucket, key }: KeyRef<'_>) -> Vec<u8> {
 
 /// The bounds of a vnode's tombstone index rows, starting at `from`.
 pub(super) fn tombstone_index_bounds(vnode: VnodeId, from: Option<&[u8]>) -> Bounds {
-    Bounds::of_prefix(vnode_prefix(vnode)).resumed_at(from)
+    Bounds::from_prefix(vnode_prefix(vnode)).resumed_at(from)
 }
 
 /// Parses the key of a tombstone index row.
@@ -229,7 +229,7 @@ pub(super) fn corrupt(key_ref: KeyRef<'_>) -> Vec<u8> {
 pub(super) const RESIDUAL_TOMBSTONES: &[u8] = b"residual-tombstones/";
 
 /// The prefix of a vnode's residual tombstone rows.
-pub(super) fn residual_tombstones_in(vnode: VnodeId) -> Vec<u8> {
+pub(super) fn residual_tombstones_prefix(vnode: VnodeId) -> Vec<u8> {
     [RESIDUAL_TOMBSTONES, &vnode_prefix(vnode)].concat()
 }
 
@@ -245,7 +245,7 @@ pub(super) fn expiry(expires_ms: u64, record: &[u8]) -> Vec<u8> {
 }
 
 /// Extracts the record's storage key from the key of an expiry index row.
-pub(super) fn record_of_expiry(row: &[u8]) -> Option<&[u8]> {
+pub(super) fn parse_expiry_record_key(row: &[u8]) -> Option<&[u8]> {
     row.get(8..)
 }
 

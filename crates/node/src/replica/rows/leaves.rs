@@ -1,7 +1,7 @@
 //! The Merkle leaf rows. Each holds the digest of one record's live values.
 //!
 //! The *header* of the record may follow the digest: the record without the data of its only value
-//! ([`quorate_crdt::header_of`]). An overwrite reads it instead of the record.
+//! ([`quorate_crdt::record_header`]). An overwrite reads it instead of the record.
 //!
 //! *Invariant:* a header is written in one batch with its record. Each later change of the record
 //! replaces or deletes the header.
@@ -28,7 +28,7 @@ pub(crate) struct Leaf<'a> {
 }
 
 impl<'a> Leaf<'a> {
-    pub(crate) fn of(at: KeyRef<'a>) -> Self {
+    pub(crate) fn for_key(at: KeyRef<'a>) -> Self {
         let position = position(&at.bucket.0, at.key);
         Leaf { at, position }
     }
@@ -47,15 +47,16 @@ impl<'a> Leaf<'a> {
 /// The digest in a leaf. `None` if the leaf is absent or has no valid digest.
 pub(crate) fn get(storage: &dyn Storage, leaf: Leaf<'_>) -> Result<Option<Digest>, StorageError> {
     let stored = storage.get(Family::Trees, &leaf.row())?;
-    Ok(stored.and_then(|value| digest_in(&value)))
+    Ok(stored.and_then(|value| parse_digest(&value)))
 }
 
 /// The digest in the value of a leaf. `None` if the value is too short.
-pub(crate) fn digest_in(value: &[u8]) -> Option<Digest> {
+pub(crate) fn parse_digest(value: &[u8]) -> Option<Digest> {
     value.first_chunk().copied().map(Digest)
 }
 
-/// The header in a leaf. `None` if the leaf is absent, has no header, or cannot be read.
+/// Returns the record header stored in a Merkle leaf. `None` if the leaf is absent, has no header,
+/// or cannot be read.
 pub(crate) fn header(storage: &dyn Storage, leaf: Leaf<'_>) -> Option<Record> {
     let stored = storage.get(Family::Trees, &leaf.row()).ok()??;
     let header = has_header(&stored).then(|| stored.slice(DIGEST_BYTES..))?;
@@ -67,7 +68,7 @@ fn has_header(value: &[u8]) -> bool {
 }
 
 /// Returns the rule that skips prefetching a record if its leaf has a header.
-pub(crate) fn shortcut(key_ref: KeyRef<'_>) -> PrefetchSkipRule {
+pub(crate) fn header_skip_rule(key_ref: KeyRef<'_>) -> PrefetchSkipRule {
     PrefetchSkipRule {
         row: prefetch::leaf(key_ref),
         suffices: has_header,
@@ -113,13 +114,13 @@ pub(super) fn delete_header(storage: &dyn Storage, leaf: Leaf<'_>, batch: &mut B
 }
 
 /// All leaves of a vnode.
-pub(crate) fn of_vnode(vnode: VnodeId) -> Bounds {
-    Bounds::of_prefix(keys::vnode_prefix(vnode))
+pub(crate) fn vnode_bounds(vnode: VnodeId) -> Bounds {
+    Bounds::from_prefix(keys::vnode_prefix(vnode))
 }
 
 /// The leaves of a vnode in a range of positions.
-pub(crate) fn in_range(vnode: VnodeId, range: Range) -> Bounds {
-    keys::leaves_in(vnode, range)
+pub(crate) fn range_bounds(vnode: VnodeId, range: Range) -> Bounds {
+    keys::leaf_bounds(vnode, range)
 }
 
 /// Visits the storage key and digest of each leaf within the bounds.

@@ -137,7 +137,8 @@ pub(crate) enum DataDirOrigin {
     Restored,
     /// The node is a founder, has learned the metadata from intact peers, or was forced to start.
     Intact,
-    /// Like `Intact`, and `quorate create-cluster` has made this node the only founder so far.
+    /// Like `Intact`. In addition, `quorate create-cluster` has made this node the only founder so
+    /// far.
     FirstFounder,
 }
 

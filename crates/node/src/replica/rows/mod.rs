@@ -74,7 +74,7 @@ pub(crate) struct Bounds {
 
 impl Bounds {
     /// All rows with this prefix.
-    fn of_prefix(from: Vec<u8>) -> Self {
+    fn from_prefix(from: Vec<u8>) -> Self {
         let to = prefix_end(&from);
         Bounds { from, to }
     }

@@ -11,12 +11,12 @@ use quorate_ring::{NodeId, Partition};
 use quorate_storage::{Family, PrefetchRange, PrefetchSkipRule, PrefetchTarget, Row, snapshot_row};
 
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
-use crate::replica::rows::records::of_partition_from;
+use crate::replica::rows::records::partition_bounds_from;
 use crate::replica::rows::{Bounds, KeyRef, keys, snapshots};
 use crate::replica::units::cost;
 
 /// Returns a prefetch target for the rows of a range, until their `cost` adds up to `units`. The
-/// `cost` callback may add further rows to prefetch. Heads are read with their snapshots.
+/// `cost` callback may add further rows to prefetch. Head rows are read with their snapshots.
 pub(super) fn range(
     family: Family,
     Bounds { from, to }: Bounds,
@@ -49,13 +49,13 @@ pub(super) fn first_rows(family: Family, bounds: Bounds, count: usize) -> Prefet
 /// Returns a prefetch target for a partition's records, starting at the storage key `from`, up to
 /// `units` units of work.
 pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> PrefetchTarget {
-    let bounds = of_partition_from(partition, from);
+    let bounds = partition_bounds_from(partition, from);
     range(Family::Records, bounds, units, |_, record, _| cost(record))
 }
 
 /// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads.
 pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> PrefetchTarget {
-    let bounds = of_partition_from(vnode.partition, from);
+    let bounds = partition_bounds_from(vnode.partition, from);
     let mut bytes = 0;
     range(Family::Records, bounds, units, move |key, record, _| {
         bytes += key.len() + snapshots::total_bytes(record);
@@ -84,7 +84,7 @@ pub(crate) fn record(key_ref: KeyRef<'_>) -> [Row; 2] {
     ]
 }
 
-/// If a scanned record row is a head, returns the row of its snapshot.
+/// If a scanned record row is a head row, returns the row of its snapshot.
 pub(crate) fn snapshot(row: &[u8], stored: &[u8]) -> Option<Row> {
     snapshot_row(Family::Records, row, stored)
 }

@@ -25,7 +25,7 @@ use crate::replica::units::value_bytes;
 /// # Errors
 /// Fails with [`Rejection::Corrupt`] only if the record itself is corrupt.
 pub(crate) fn get(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Record, Rejection> {
-    get_at(storage, &keys::record(key_ref))
+    get_by_storage_key(storage, &keys::record(key_ref))
 }
 
 /// Loads a key's encoded record, which is an empty buffer if the key has none.
@@ -43,7 +43,7 @@ pub(crate) fn resolve_encoded(
     row: &[u8],
     stored: Bytes,
 ) -> Result<Bytes, Rejection> {
-    let record = record_of(storage, row, &stored)?;
+    let record = decode_stored_row(storage, row, &stored)?;
     Ok(if snapshots::is_head(&stored) {
         storage.count_as_read(record.encode())
     } else {
@@ -51,7 +51,7 @@ pub(crate) fn resolve_encoded(
     })
 }
 
-/// The readable part of a corrupt record: the writes since its snapshot, if it has a head.
+/// The readable part of a corrupt record: the writes since its snapshot, if it has a head row.
 ///
 /// # Errors
 /// Fails on a transient read error.
@@ -77,20 +77,27 @@ pub(crate) fn digest(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Diges
     if let Some(head) = Head::decode(&stored) {
         return Ok(head.digest);
     }
-    Record::digest_of(&stored, 0).map_err(|error| Rejection::Corrupt(error.to_string()))
+    Record::decode_digest(&stored, 0).map_err(|error| Rejection::Corrupt(error.to_string()))
 }
 
 /// Loads the record that an expiry index row points to. It is empty if it was deleted.
 pub(crate) fn get_by_expiry_row(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
-    get_at(storage, keys::record_of_expiry(row).unwrap_or_default())
+    get_by_storage_key(
+        storage,
+        keys::parse_expiry_record_key(row).unwrap_or_default(),
+    )
 }
 
 /// Like [`get`], but takes the record's storage key.
-fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
-    record_of(storage, row, &get_bytes(storage, row)?.unwrap_or_default())
+fn get_by_storage_key(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
+    decode_stored_row(storage, row, &get_bytes(storage, row)?.unwrap_or_default())
 }
 
-fn record_of(storage: &dyn Storage, row: &[u8], stored: &Bytes) -> Result<Record, Rejection> {
+fn decode_stored_row(
+    storage: &dyn Storage,
+    row: &[u8],
+    stored: &Bytes,
+) -> Result<Record, Rejection> {
     match Head::decode(stored) {
         Some(head) => head
             .load(storage, row, |bytes| bytes)
@@ -99,7 +106,7 @@ fn record_of(storage: &dyn Storage, row: &[u8], stored: &Bytes) -> Result<Record
     }
 }
 
-/// Loads the record with this head for the cache. It is decoded from a copy of the snapshot,
+/// Loads the record with this head row for the cache. It is decoded from a copy of the snapshot,
 /// because the engine's buffer is accounted as memory of an in-flight read.
 pub(crate) fn get_detached(
     storage: &dyn Storage,
@@ -123,32 +130,32 @@ pub(crate) struct RecordIndexInfo {
     digest: Option<Digest>,
     /// See [`Record::needs_purge`].
     needs_purge: bool,
-    /// Whether its leaf may have a header.
+    /// Whether the record's Merkle leaf may store its header.
     allows_header: bool,
-    /// The expiry times of its values, in ascending order.
+    /// The expiry times of the record's values, in ascending order.
     expiries: Vec<u64>,
-    /// Whether it has a value that never expires.
+    /// Whether the record has a value that never expires.
     is_non_expiring: bool,
-    /// Its [`item_count`], which decides whether it has a snapshot.
+    /// The record's [`item_count`], which decides whether it has a snapshot.
     items: usize,
-    /// The size of its counter totals.
+    /// The size of the record's counter totals, in bytes.
     totals_bytes: usize,
 }
 
 impl RecordIndexInfo {
-    pub(crate) fn of(record: &Record) -> RecordIndexInfo {
+    pub(crate) fn from_record(record: &Record) -> RecordIndexInfo {
         let digest = quorate_crdt::compared_digest(record);
         RecordIndexInfo::with_digest(record, digest)
     }
 
-    /// Like [`RecordIndexInfo::of`], if the digest is known.
+    /// Like [`RecordIndexInfo::from_record`], if the digest is known.
     pub(crate) fn with_digest(record: &Record, digest: Digest) -> RecordIndexInfo {
-        let expiries = expiry_index::times_of(record);
+        let expiries = expiry_index::distinct_expiry_times(record);
         RecordIndexInfo::new(record, digest, expiries, totals_bytes(record.live()))
     }
 
-    /// Like [`RecordIndexInfo::of`] after a merge, without visiting all items. No value may lack
-    /// its data, before or after the merge.
+    /// Like [`RecordIndexInfo::from_record`] after a merge, without visiting all items. No value
+    /// may lack its data, before or after the merge.
     pub(crate) fn updated(&self, record: &Record, diff: &RecordDiff) -> RecordIndexInfo {
         let digest = self
             .digest
@@ -156,14 +163,14 @@ impl RecordIndexInfo {
             .updated(&diff.old, diff.delta.live());
         let mut changed = diff.old.iter().chain(diff.delta.live());
         let expiries = if changed.any(|sibling| sibling.expiry.at_ms().is_some()) {
-            expiry_index::times_of(record)
+            expiry_index::distinct_expiry_times(record)
         } else {
             self.expiries.clone()
         };
         let totals_bytes =
             self.totals_bytes + totals_bytes(diff.delta.live()) - totals_bytes(&diff.old);
         let updated = RecordIndexInfo::new(record, digest, expiries, totals_bytes);
-        debug_assert_eq!(updated, RecordIndexInfo::of(record));
+        debug_assert_eq!(updated, RecordIndexInfo::from_record(record));
         updated
     }
 
@@ -190,10 +197,10 @@ impl RecordIndexInfo {
     /// rewrite the tombstone index row, and the caller must write the leaf afterwards. `known` is
     /// the readable part of the damaged record.
     pub(crate) fn for_damaged_record(known: &Record, record: &Record) -> RecordIndexInfo {
-        let after = RecordIndexInfo::of(record);
+        let after = RecordIndexInfo::from_record(record);
         RecordIndexInfo {
             needs_purge: !after.needs_purge,
-            expiries: expiry_index::times_of(known),
+            expiries: expiry_index::distinct_expiry_times(known),
             // The damaged record may have a snapshot.
             items: usize::MAX,
             ..after
@@ -222,8 +229,8 @@ impl RecordIndexInfo {
     }
 }
 
-/// The number of siblings. In a record with few of them, each operation id counts as one, so that
-/// an increment does not rewrite the sealed id chunks.
+/// Counts a record's items, normally one per sibling. In a record with few siblings, each operation
+/// id counts as an item too, so that an increment does not rewrite the sealed chunks of ids.
 fn item_count(record: &Record) -> usize {
     let siblings = record.live();
     if siblings.len() >= SNAPSHOT_ITEMS_MIN {
@@ -249,8 +256,8 @@ pub(crate) struct RecordUpdate<'a> {
     /// Describes the previous version.
     pub(crate) before: &'a RecordIndexInfo,
     pub(crate) record: &'a Record,
-    /// For a plain merge into a large record: its previous head, and the difference. Without them,
-    /// the whole record is written.
+    /// For a plain merge into a large record: its previous head row, and the difference. Without
+    /// them, the whole record is written.
     pub(crate) incremental: Option<(&'a [u8], &'a RecordDiff)>,
 }
 
@@ -259,7 +266,7 @@ pub(crate) struct RecordUpdate<'a> {
 #[must_use]
 pub(crate) struct PutResult<'a> {
     pub(crate) shape: RecordIndexInfo,
-    /// The encoded head, if the record is large.
+    /// The encoded head row, if the record is large.
     pub(crate) head: Option<Bytes>,
     /// The leaf, if its digest has changed.
     pub(crate) leaf: Option<Leaf<'a>>,
@@ -287,7 +294,7 @@ pub(crate) fn put<'a>(
     let record = update.record;
     let after = match update.incremental {
         Some((_, diff)) => before.updated(record, diff),
-        None => RecordIndexInfo::of(record),
+        None => RecordIndexInfo::from_record(record),
     };
     for expiry in &before.expiries {
         if after.expiries.binary_search(expiry).is_err() {
@@ -302,16 +309,16 @@ pub(crate) fn put<'a>(
         .collect();
     expiry_index::put(key_ref, &new_expiries, batch);
     let head = put_data(row, update, thresholds.snapshot_items_min, batch);
-    let leaf = (before.digest != after.digest).then(|| Leaf::of(key_ref));
+    let leaf = (before.digest != after.digest).then(|| Leaf::for_key(key_ref));
     if leaf.is_some() || before.allows_header || after.allows_header {
         let has_header =
             after.allows_header && value_bytes(record) >= thresholds.header_value_bytes_min;
-        let header = has_header.then(|| quorate_crdt::header_of(record));
-        let leaf = leaf.unwrap_or_else(|| Leaf::of(key_ref));
+        let header = has_header.then(|| quorate_crdt::record_header(record));
+        let leaf = leaf.unwrap_or_else(|| Leaf::for_key(key_ref));
         leaves::put_with_header(leaf, after.digest, header.flatten().as_ref(), batch);
     } else if before.digest.is_none() && !before.needs_purge {
         // The disk may have lost the record. Its header would then lack the new tombstones.
-        leaves::delete_header(storage, Leaf::of(key_ref), batch);
+        leaves::delete_header(storage, Leaf::for_key(key_ref), batch);
     }
     let mut is_indexed = after.needs_purge;
     if before.needs_purge != after.needs_purge {
@@ -332,7 +339,7 @@ pub(crate) fn put<'a>(
     }
 }
 
-/// Stores the record itself, in one row or two. Returns the encoded head, if it has one.
+/// Stores the record itself, in one row or two. Returns the encoded head row, if it has one.
 fn put_data(
     row: Vec<u8>,
     update: RecordUpdate<'_>,
@@ -359,20 +366,20 @@ fn put_data(
 }
 
 /// All records of a partition.
-pub(crate) fn of_partition(partition: Partition) -> Bounds {
-    Bounds::of_prefix(keys::partition_prefix(partition))
+pub(crate) fn partition_bounds(partition: Partition) -> Bounds {
+    Bounds::from_prefix(keys::partition_prefix(partition))
 }
 
 /// A partition's records from the storage key `from`, which is clamped to the partition's start.
-pub(super) fn of_partition_from(partition: Partition, from: &[u8]) -> Bounds {
-    let mut bounds = of_partition(partition);
+pub(super) fn partition_bounds_from(partition: Partition, from: &[u8]) -> Bounds {
+    let mut bounds = partition_bounds(partition);
     if *from > *bounds.from {
         bounds.from = from.to_vec();
     }
     bounds
 }
 
-/// Visits the encoded records and heads in a range. See [`snapshots::resolve`].
+/// Visits the encoded records and head rows in a range. See [`snapshots::resolve`].
 pub(crate) fn visit(
     storage: &dyn Storage,
     range: RowRange<'_>,
@@ -419,7 +426,7 @@ impl BucketRecordRange {
     }
 
     /// Extracts the client's key from a storage key in this range.
-    pub(crate) fn key_of<'a>(&self, row: &'a [u8]) -> &'a [u8] {
+    pub(crate) fn client_key<'a>(&self, row: &'a [u8]) -> &'a [u8] {
         &row[self.prefix.len()..]
     }
 

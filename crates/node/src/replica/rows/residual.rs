@@ -18,7 +18,7 @@ pub(crate) struct Page {
 
 /// The residual tombstones of a key.
 pub(crate) fn get(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<DotSet, StorageError> {
-    let (family, row) = row_of(key_ref);
+    let (family, row) = row_for_key(key_ref);
     match storage.get(family, &row)? {
         Some(dots) => DotSet::decode(&dots).map_err(|_| invalid_row_error(&row)),
         None => Ok(DotSet::new()),
@@ -26,34 +26,34 @@ pub(crate) fn get(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<DotSet, 
 }
 
 pub(crate) fn put(key_ref: KeyRef<'_>, dots: &DotSet, batch: &mut Batch) {
-    let (family, row) = row_of(key_ref);
+    let (family, row) = row_for_key(key_ref);
     batch.put(family, row, dots.encode());
 }
 
 pub(crate) fn delete(key_ref: KeyRef<'_>, batch: &mut Batch) {
-    let (family, row) = row_of(key_ref);
+    let (family, row) = row_for_key(key_ref);
     batch.delete(family, row);
 }
 
 /// Returns the row that stores a key's residual tombstones.
-pub(crate) fn row_of(key_ref: KeyRef<'_>) -> Row {
+pub(crate) fn row_for_key(key_ref: KeyRef<'_>) -> Row {
     (Family::Purged, keys::residual_tombstones(key_ref))
 }
 
 /// The bounds of the residual tombstone rows of all vnodes.
 pub(crate) fn all() -> Bounds {
-    Bounds::of_prefix(keys::RESIDUAL_TOMBSTONES.to_vec())
+    Bounds::from_prefix(keys::RESIDUAL_TOMBSTONES.to_vec())
 }
 
 /// The bounds of one vnode's residual tombstone rows.
-pub(crate) fn of_vnode(vnode: VnodeId) -> Bounds {
-    Bounds::of_prefix(keys::residual_tombstones_in(vnode))
+pub(crate) fn vnode_bounds(vnode: VnodeId) -> Bounds {
+    Bounds::from_prefix(keys::residual_tombstones_prefix(vnode))
 }
 
 /// Whether a resume position lies in this vnode's residual tombstones, as opposed to its tombstone
 /// index.
 pub(crate) fn contains_position(vnode: VnodeId, position: &[u8]) -> bool {
-    position.starts_with(&keys::residual_tombstones_in(vnode))
+    position.starts_with(&keys::residual_tombstones_prefix(vnode))
 }
 
 /// Visits the rows within the bounds. If `visitor` breaks, returns the position at which to resume.

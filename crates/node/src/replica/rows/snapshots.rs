@@ -1,4 +1,4 @@
-//! The two rows of a large record: a *snapshot*, and a *head* with the join of all later deltas
+//! The two rows of a large record: a *snapshot*, and a *head row* with the join of all later deltas
 //! (decision 63). The record is the merge of both.
 //!
 //! The head takes the record's place in [`Family::Records`], and contains its snapshot's checksum.
@@ -14,7 +14,7 @@ use quorate_storage::{Batch, Family, HEAD_FORMAT, Storage, StorageError};
 use crate::replica::head::{Checksum, Head};
 use crate::replica::rows::{malformed, record_decode_error};
 
-/// Whether a row of [`Family::Records`] is a head. No encoded record starts with the same byte.
+/// Whether a row of [`Family::Records`] is a head row. No encoded record starts with the same byte.
 pub(crate) fn is_head(stored: &[u8]) -> bool {
     stored.first() == Some(&HEAD_FORMAT)
 }
@@ -49,7 +49,7 @@ impl Head<'_> {
         Ok(stored.slice(size_of::<Checksum>()..))
     }
 
-    /// Adds the head to a batch, and returns its encoding.
+    /// Adds the head row to a batch, and returns its encoding.
     fn put(&self, row: Vec<u8>, batch: &mut Batch) -> Bytes {
         let encoded = self.encode();
         batch.put(Family::Records, row, encoded.clone());
@@ -58,7 +58,7 @@ impl Head<'_> {
 }
 
 /// Returns the complete encoded record for a row of [`Family::Records`], loading its snapshot if it
-/// is a head.
+/// is a head row.
 ///
 /// # Errors
 /// As for [`Head::load`].
@@ -93,7 +93,7 @@ pub(crate) fn total_bytes(stored: &[u8]) -> usize {
     stored.len() + Head::decode(stored).map_or(0, |head| head.snapshot_bytes)
 }
 
-/// Stores a record as a new snapshot with an empty delta. Returns the encoded head.
+/// Stores a record as a new snapshot with an empty delta. Returns the encoded head row.
 pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> Bytes {
     let snapshot = record.encode();
     let checksum: Checksum = *blake3::hash(&snapshot)
@@ -116,8 +116,8 @@ pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> 
     head.put(row, batch)
 }
 
-/// Stores the result of a merge that applied `diff` to the record with the `previous` head. Returns
-/// the new encoded head.
+/// Stores the result of a merge that applied `diff` to the record with the `previous` head row.
+/// Returns the new encoded head.
 ///
 /// Both rows are compacted once the deltas written since the snapshot add up to its size. For
 /// changes of *d* bytes to a record of *s* bytes, a write then commits √(2·*s*·*d*) bytes on

@@ -16,17 +16,17 @@ use crate::replica::rows::{
 };
 
 /// The position before the first row of a vnode.
-pub(crate) fn start_of(vnode: VnodeId) -> Vec<u8> {
+pub(crate) fn first_position(vnode: VnodeId) -> Vec<u8> {
     keys::vnode_prefix(vnode)
 }
 
 /// Returns the key that an index row refers to.
-pub(crate) fn key_of(row: &[u8]) -> Option<KeyRef<'_>> {
+pub(crate) fn parse_key(row: &[u8]) -> Option<KeyRef<'_>> {
     keys::parse_tombstone_row(row)
 }
 
 /// Returns the GC mark in a key's row, or `None` if the key has no row.
-fn mark_of(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Option<Bytes>, StorageError> {
+fn get_gc_mark(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Option<Bytes>, StorageError> {
     storage.get(Family::Tombstones, &keys::tombstones(key_ref))
 }
 
@@ -35,7 +35,7 @@ fn mark_of(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Option<Bytes>, 
 /// # Errors
 /// Fails on a transient read error.
 pub(crate) fn is_lost(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<bool, Rejection> {
-    match mark_of(storage, key_ref) {
+    match get_gc_mark(storage, key_ref) {
         Ok(mark) => Ok(mark.is_none()),
         Err(StorageError::Corrupt { .. }) => Ok(true),
         Err(error) => Err(unreadable(&error)),
@@ -67,7 +67,7 @@ pub(crate) fn put_unmarked(key_ref: KeyRef<'_>, batch: &mut Batch) {
 pub(crate) fn delete(key_ref: KeyRef<'_>, record: &Record, batch: &mut Batch) -> Vec<u64> {
     debug_assert!(!record.needs_purge());
     batch.delete(Family::Tombstones, keys::tombstones(key_ref));
-    let expiries = expiry_index::times_of(record);
+    let expiries = expiry_index::distinct_expiry_times(record);
     expiry_index::put(key_ref, &expiries, batch);
     expiries
 }
@@ -77,7 +77,7 @@ pub(crate) fn delete(key_ref: KeyRef<'_>, record: &Record, batch: &mut Batch) ->
 /// Most records have no row, so this first checks that it exists. RocksDB stores a marker even for
 /// the deletion of an absent row, and skipping such markers blocks the node during scans.
 pub(crate) fn delete_dropped(storage: &dyn Storage, key_ref: KeyRef<'_>, batch: &mut Batch) {
-    if !matches!(mark_of(storage, key_ref), Ok(None)) {
+    if !matches!(get_gc_mark(storage, key_ref), Ok(None)) {
         batch.delete(Family::Tombstones, keys::tombstones(key_ref));
     }
 }
@@ -154,7 +154,7 @@ pub(crate) fn find_vnodes(
             return Err(malformed(Family::Tombstones, &row, reason));
         };
         vnodes.insert(vnode);
-        from = prefix_end(&start_of(vnode));
+        from = prefix_end(&first_position(vnode));
     }
     Ok(true)
 }

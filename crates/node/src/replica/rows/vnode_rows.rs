@@ -33,7 +33,7 @@ pub(crate) fn stored_vnodes(storage: &dyn Storage) -> Result<BTreeSet<VnodeId>, 
     Ok(vnodes)
 }
 
-/// Deletes the rows of one vnode, in slices.
+/// Deletes the rows of one vnode, in time slices.
 #[derive(Debug)]
 pub(crate) struct VnodeDeletion {
     /// The remaining ranges, in reverse order. Each begins right after its last deleted row, so
@@ -54,19 +54,19 @@ impl VnodeDeletion {
             in_meta(keys::STREAM),
             in_meta(keys::HASHES),
             in_meta(keys::CORRUPT),
-            (Family::Purged, keys::residual_tombstones_in(vnode)),
+            (Family::Purged, keys::residual_tombstones_prefix(vnode)),
             // These come last, because a restarted node uses them to find the vnode.
             (Family::Vnodes, prefix.clone()),
         ];
         let left = prefixes
             .into_iter()
             .rev()
-            .map(|(family, prefix)| (family, Bounds::of_prefix(prefix)))
+            .map(|(family, prefix)| (family, Bounds::from_prefix(prefix)))
             .collect();
         VnodeDeletion { left }
     }
 
-    /// The rows that the next slice reads.
+    /// The rows that the next time slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
         let count = units.div_ceil(REMOVAL_UNITS);
         self.left
@@ -75,13 +75,13 @@ impl VnodeDeletion {
             .collect()
     }
 
-    /// Deletes the next rows, using a range delete if a range has more rows than fit in one slice.
-    /// Returns whether more remain.
+    /// Deletes the next rows, using a range delete if a range has more rows than fit in one time
+    /// slice. Returns whether more remain.
     ///
     /// # Errors
     /// Fails on a transient read error, or on corrupt data that cannot be skipped. The caller must
     /// then discard the batch.
-    pub(crate) fn slice(
+    pub(crate) fn delete_next_slice(
         &mut self,
         storage: &dyn Storage,
         mut units: usize,
@@ -152,7 +152,7 @@ mod tests {
         let mut deletion = VnodeDeletion::new(vnode);
         let mut run_slice = || {
             let mut batch = Batch::new();
-            let has_more = deletion.slice(&storage, 2 * REMOVAL_UNITS, &mut batch);
+            let has_more = deletion.delete_next_slice(&storage, 2 * REMOVAL_UNITS, &mut batch);
             storage.commit(batch, DurabilityLevel::Written);
             has_more.unwrap()
         };
@@ -174,7 +174,7 @@ mod tests {
         };
         let bucket = BucketId::new("b", 0);
         let dots = DotSet::from_iter([dot]);
-        // The small slice size triggers a range delete, and the large one only point deletes.
+        // The small time slice size triggers a range delete, and the large one only point deletes.
         for units in [REMOVAL_UNITS, 100 * REMOVAL_UNITS] {
             let mut storage = MemoryDisk::new().open();
             let mut batch = Batch::new();
@@ -188,7 +188,9 @@ mod tests {
             let mut has_more = true;
             while has_more {
                 let mut batch = Batch::new();
-                has_more = deletion.slice(&storage, units, &mut batch).unwrap();
+                has_more = deletion
+                    .delete_next_slice(&storage, units, &mut batch)
+                    .unwrap();
                 storage.commit(batch, DurabilityLevel::Written);
             }
             let remaining = residual::page(&storage, &residual::all(), usize::MAX).unwrap();

@@ -58,7 +58,8 @@ impl KeyMutation {
 
     /// Whether the write is an increment or a removal, which may drop expired operation ids.
     pub(crate) fn may_prune_ids(&self) -> bool {
-        self.write.counts() || (self.rules.properties().has_items && self.write.removes())
+        self.write.increments_counter()
+            || (self.rules.properties().has_items && self.write.removes())
     }
 
     fn limits(&self, write: &VnodeWrite) -> Limits {
@@ -71,7 +72,7 @@ impl KeyMutation {
             ..Limits::default()
         };
         if self.allow_oversized {
-            limits.lifted()
+            limits.for_oversized_restore()
         } else {
             limits
         }
@@ -100,11 +101,15 @@ impl KeyMutation {
     }
 
     /// Adds this key's name to a rejection, unless it is the write's only key.
-    pub(super) fn rejection_of_key(&self, rejection: Rejection, is_only_key: bool) -> Rejection {
+    pub(super) fn add_key_to_rejection(
+        &self,
+        rejection: Rejection,
+        is_only_key: bool,
+    ) -> Rejection {
         if is_only_key {
             rejection
         } else {
-            rejection.of_key(&self.bucket_name, &String::from_utf8_lossy(&self.key))
+            rejection.with_key_prefix(&self.bucket_name, &String::from_utf8_lossy(&self.key))
         }
     }
 
@@ -237,7 +242,8 @@ impl<W> Replica<W> {
         let mut reply_bytes = 0;
         let mut change_bytes = 0;
         for (key, LoadedRecord { record, large }) in write.keys.iter().zip(&mut *records) {
-            // A key at the limit rejects increments, so no stored write would report it.
+            // Track the key here, because a key at the size limit rejects increments, so no stored
+            // write would report it.
             if let Some(large) = &large {
                 let bytes = large.info.totals_bytes();
                 self.large_counters
@@ -253,12 +259,12 @@ impl<W> Replica<W> {
                         }
                         if role == Role::Replica && quorate_crdt::adds_value(record, &change.record)
                         {
-                            self.check_space_in(key.bucket)?;
+                            self.check_space_for_bucket(key.bucket)?;
                         }
                         Ok((change, last_dot))
                     });
             let (mut change, last_dot) =
-                change.map_err(|rejection| key.rejection_of_key(rejection, is_single_key))?;
+                change.map_err(|rejection| key.add_key_to_rejection(rejection, is_single_key))?;
             if key.allow_oversized {
                 key.check_record_size(record, &change.record, write.record_bytes_max)?;
             }
@@ -333,7 +339,7 @@ impl<W> Replica<W> {
             .and_then(|vnode| vnode.dots_mut())
             .expect("the vnode was just loaded");
         let (seen, generator) = dots.seen_and_generator();
-        if plan.write.counts() {
+        if plan.write.increments_counter() {
             generator.prepare_for_increment(role);
         }
         let random = if kind.has_commands {

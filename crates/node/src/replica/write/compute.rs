@@ -8,7 +8,7 @@ use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::corrupt;
-use crate::replica::write::condition::key_changed;
+use crate::replica::write::condition::key_changed_rejection;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::{KeyMutation, VnodeWrite, WriteResult};
 
@@ -33,10 +33,10 @@ impl KeyMutation {
         let replaces = matches!(self.write.action, Action::Put(_) | Action::Delete);
         if unchanged_condition.is_some() || (replaces && context.is_some()) {
             let context: CausalContext = context.unwrap_or_default();
-            let visible = self.rules.shown_dots(view, now_ms).map_err(corrupt)?;
+            let visible = self.rules.visible_dots(view, now_ms).map_err(corrupt)?;
             let is_deleted = visible.is_empty() && !context.is_empty();
             if is_deleted || !visible.iter().all(|dot| context.has(*dot)) {
-                return Err(key_changed());
+                return Err(key_changed_rejection());
             }
         }
         Ok(())
@@ -57,7 +57,7 @@ impl<W> Replica<W> {
         let is_single_key = write.keys.len() == 1;
         for (plan, view) in write.keys.iter_mut().zip(&views) {
             plan.adapt_to_view(view, self.wall_clock.now_ms)
-                .map_err(|rejection| plan.rejection_of_key(rejection, is_single_key))?;
+                .map_err(|rejection| plan.add_key_to_rejection(rejection, is_single_key))?;
         }
         let mut views: Vec<_> = views.into_iter().map(LoadedRecord::from).collect();
         let changes = match self.compute_changes(&write, &mut views, Role::Replica) {

@@ -67,7 +67,7 @@ fn check(
     now_ms: u64,
 ) -> Result<(), Rejection> {
     if *condition != Condition::Unchanged {
-        let live = rules.shown_dots(record, now_ms).map_err(corrupt)?;
+        let live = rules.visible_dots(record, now_ms).map_err(corrupt)?;
         return check_live_dots(condition, &live).map_err(Rejection::ConditionFailed);
     }
     let empty_context = CausalContext::default();
@@ -75,12 +75,12 @@ fn check(
     if is_unchanged.map_err(corrupt)? {
         Ok(())
     } else {
-        Err(key_changed())
+        Err(key_changed_rejection())
     }
 }
 
 /// The rejection if [`Condition::Unchanged`] is false.
-pub(super) fn key_changed() -> Rejection {
+pub(super) fn key_changed_rejection() -> Rejection {
     Rejection::ConditionFailed(
         "key has changed since it was read; read it again and retry".to_owned(),
     )

@@ -127,7 +127,8 @@ impl<W> Replica<W> {
             ));
         }
         if incoming.len() > 1 && source != MergeSource::Chosen {
-            // Otherwise, only some of the changes would be rejected.
+            // Check the space for all changes first. Otherwise, a full disk would reject only some
+            // of them.
             self.check_space_for_all(merge, &incoming)?;
         }
         let mut changes = MergeBatch::default();
@@ -254,9 +255,10 @@ impl<W> Replica<W> {
             large,
         } = loaded;
         let record = Arc::make_mut(&mut shared);
-        let before = large
-            .as_ref()
-            .map_or_else(|| RecordIndexInfo::of(record), |large| large.info.clone());
+        let before = large.as_ref().map_or_else(
+            || RecordIndexInfo::from_record(record),
+            |large| large.info.clone(),
+        );
         // A stored delta can express only what `admit` does, so other changes rewrite the whole
         // record.
         let is_incremental =

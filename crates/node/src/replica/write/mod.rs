@@ -64,11 +64,12 @@ pub(crate) struct KeyMutation {
     pub(crate) key: Bytes,
     pub(crate) rules: &'static dyn ValueSemantics,
     pub(crate) write: quorate_crdt::Write,
-    /// The result of the pre-read, if any. Empty if a freshness check has confirmed the local copy.
+    /// The result of the quorum read that precedes the write (the *pre-read*), if any. Empty if a
+    /// freshness check has confirmed the local copy.
     pub(crate) read: Option<Record>,
     /// Whether a write quorum already stores all of `read`, so that the delta need not carry it.
     pub(crate) is_read_replicated: bool,
-    /// Whether the pre-read has found no primary to repair.
+    /// Whether the read that preceded the write found no primary that needs a read repair.
     pub(crate) replicas_agree: bool,
     pub(crate) expiry_read: ExpiryReadState,
     /// Whether the write is rejected unless a complete primary supplies the current value.

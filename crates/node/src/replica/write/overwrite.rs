@@ -64,7 +64,7 @@ impl<W> Replica<W> {
             return None;
         }
         let key_ref = KeyRef::new(write.vnode, plan.bucket, &plan.key);
-        leaves::header(self.storage(), Leaf::of(key_ref))
+        leaves::header(self.storage(), Leaf::for_key(key_ref))
     }
 
     /// The header into which another replica's write may be merged. `incoming` is one of its
@@ -75,16 +75,19 @@ impl<W> Replica<W> {
         incoming: &Record,
     ) -> Option<Record> {
         let key_ref = self.overwritten_key(merge, incoming)?;
-        leaves::header(self.storage(), Leaf::of(key_ref)).filter(|header| incoming.replaces(header))
+        leaves::header(self.storage(), Leaf::for_key(key_ref))
+            .filter(|header| incoming.replaces(header))
     }
 
-    /// The leaf to prefetch for a merge, if its header is probably enough.
+    /// Returns a rule that prefetches only the key's Merkle leaf for a merge, if the record header
+    /// in that leaf is probably enough.
     pub(crate) fn merge_prefetch_skip_rule(
         &self,
         merge: &MergeRequest,
     ) -> Option<PrefetchSkipRule> {
         let incoming = Record::decode(&merge.changes.first()?.record).ok()?;
-        self.overwritten_key(merge, &incoming).map(leaves::shortcut)
+        self.overwritten_key(merge, &incoming)
+            .map(leaves::header_skip_rule)
     }
 
     /// Returns the merge's only key, if `incoming` is an overwrite with a large value that this

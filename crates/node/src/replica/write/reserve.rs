@@ -60,7 +60,7 @@ impl<W> Replica<W> {
     }
 
     /// Like [`Replica::check_space`], for values of this bucket.
-    pub(crate) fn check_space_in(&self, bucket: BucketId) -> Result<(), Rejection> {
+    pub(crate) fn check_space_for_bucket(&self, bucket: BucketId) -> Result<(), Rejection> {
         if is_internal_bucket(bucket) {
             self.check_backlog()
         } else {
@@ -75,7 +75,7 @@ impl<W> Replica<W> {
         incoming: &[Record],
     ) -> Result<(), Rejection> {
         for (change, incoming) in merge.changes.iter().zip(incoming) {
-            let Err(rejection) = self.check_space_in(change.bucket) else {
+            let Err(rejection) = self.check_space_for_bucket(change.bucket) else {
                 continue;
             };
             let local = self.load_cached(merge.vnode, change.bucket, &change.key)?;
@@ -98,12 +98,12 @@ impl<W> Replica<W> {
         if matches!(source, MergeSource::Write { .. })
             || staying.is_none_or(|vnodes| !vnodes.contains(&vnode))
         {
-            return self.check_space_in(bucket);
+            return self.check_space_for_bucket(bucket);
         }
         self.reserve_repair_space(bucket, key, record)
     }
 
-    /// Like [`Replica::check_space_in`], but uses the reserve during a layout change.
+    /// Like [`Replica::check_space_for_bucket`], but uses the reserve during a layout change.
     pub(in crate::replica) fn reserve_repair_space(
         &mut self,
         bucket: BucketId,
@@ -123,7 +123,7 @@ impl<W> Replica<W> {
             full.free = full.free.saturating_sub(bytes as u64);
             return Ok(());
         }
-        self.check_space_in(bucket)
+        self.check_space_for_bucket(bucket)
     }
 
     /// The record that [`Replica::reconcile`] would return if the disk had room.

@@ -113,7 +113,7 @@ impl<W> Replica<W> {
         record: &Record,
         batch: &mut Batch,
     ) -> Result<(), Rejection> {
-        let stored = self.leaf_of(id, bucket, key)?;
+        let stored = self.leaf_digest(id, bucket, key)?;
         let before = RecordIndexInfo::for_damaged_record(known, record);
         self.put_record(id, bucket, key, &before, record, batch);
         self.put_leaf(
@@ -121,7 +121,7 @@ impl<W> Replica<W> {
             bucket,
             key,
             stored,
-            RecordIndexInfo::of(record).digest(),
+            RecordIndexInfo::from_record(record).digest(),
             batch,
         );
         Ok(())

@@ -152,7 +152,7 @@ impl Cluster {
     pub(crate) fn dot_clock(&self, at: usize) -> DotSet {
         self.nodes[at]
             .inspect()
-            .clock_of(BUCKET, KEY)
+            .dot_clock_for_key(BUCKET, KEY)
             .expect("a sound disk")
     }
 

@@ -106,7 +106,9 @@ pub(crate) trait ResponseExt {
         let message = rejection.to_string();
         match kind(message.clone()) {
             Rejection::Conflict(_) => assert!(rejection.is_conflict(), "{rejection:?}"),
-            Rejection::InvalidArgument(_) => assert!(rejection.is_impossible(), "{rejection:?}"),
+            Rejection::InvalidArgument(_) => {
+                assert!(rejection.is_invalid_argument(), "{rejection:?}")
+            }
             expected => assert_eq!(rejection, expected),
         }
         for syntax in ["`", " --", "/v1/"] {
@@ -152,7 +154,7 @@ impl ResponseExt for Response {
 
     #[track_caller]
     fn siblings(&self) -> Vec<LiveValue> {
-        match self.clone().of_key() {
+        match self.clone().into_key_response() {
             Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => siblings,
             Ok(KeyResponse::Absent) => Vec::new(),
             other => panic!("the client was told {other:?}"),
@@ -161,7 +163,8 @@ impl ResponseExt for Response {
 
     #[track_caller]
     fn context(&self) -> Bytes {
-        let context = part!(self.clone().of_key(), Ok(response) => response.context().clone());
+        let context =
+            part!(self.clone().into_key_response(), Ok(response) => response.context().clone());
         assert!(!context.is_empty(), "{self:?} has no context");
         context
     }
@@ -173,7 +176,10 @@ impl ResponseExt for Response {
 
     #[track_caller]
     fn crdt(&self) -> TypedValue {
-        part!(self.clone().of_key(), Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) => crdt)
+        part!(
+            self.clone().into_key_response(),
+            Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) => crdt
+        )
     }
 
     #[track_caller]

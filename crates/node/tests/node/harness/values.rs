@@ -102,7 +102,7 @@ pub(crate) fn touch(time: Duration) -> Request {
 
 /// The expiry time of the value in a response. The outer `None` means that the key is absent.
 pub(crate) fn expiry_in(response: &Response) -> Option<Option<u64>> {
-    match response.clone().of_key() {
+    match response.clone().into_key_response() {
         Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
         Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) => Some(crdt.expires_ms),
         Ok(KeyResponse::Absent) => None,
@@ -161,7 +161,7 @@ pub(crate) fn reserving(number: u32) -> Options {
 /// The reply to the only command of a request.
 #[track_caller]
 pub(crate) fn reply_in(response: &Response) -> Reply {
-    match response.clone().of_key() {
+    match response.clone().into_key_response() {
         Ok(KeyResponse::Replies(replies)) => {
             let mut replies = Reply::decode(&replies).unwrap();
             assert_eq!(replies.len(), 1, "{replies:?}");
@@ -188,7 +188,7 @@ impl Cluster {
     /// Runs a write to a bucket of any kind, which must succeed.
     #[track_caller]
     pub(crate) fn write(&mut self, at: usize, request: Request) {
-        let response = self.call(at, request).of_key();
+        let response = self.call(at, request).into_key_response();
         let is_done = matches!(
             response,
             Ok(KeyResponse::Written { .. } | KeyResponse::Replies(_))

@@ -193,7 +193,7 @@ fn requests_on_a_slow_disk_prefetch_the_snapshot() {
                 get(KEY).with(r(3)),
             ] {
                 c.make_cold();
-                c.call(at, request).of_key().unwrap();
+                c.call(at, request).into_key_response().unwrap();
                 assert_eq!(c.cold_reads_max, 0);
             }
             assert!(c.nodes[at].record_cache_stats().misses > 0);

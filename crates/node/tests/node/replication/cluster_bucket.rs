@@ -36,7 +36,7 @@ fn a10_the_cluster_bucket_stays_in_a_region_that_the_default_keyspace_leaves() {
 #[test]
 fn a10_the_cluster_keyspace_cannot_be_altered() {
     let mut c = two_regions();
-    let own = Keyspace::of_cluster(3).expect("a sound keyspace");
+    let own = Keyspace::system_keyspace(3).expect("a sound keyspace");
     let request = alteration(&c, &own, only_in(&["eu"]));
     let why = c
         .call(0, request)

@@ -126,9 +126,9 @@ fn some_named() -> LiveLayoutsSummary {
     let known = some_known();
     let change = &known.changes[0];
     LiveLayoutsSummary {
-        current: LayoutId::of(&known.current),
+        current: LayoutId::from_layout(&known.current),
         changes: vec![LayoutChangeSummary {
-            to: LayoutId::of(&change.chosen.layout),
+            to: LayoutId::from_layout(&change.chosen.layout),
             dead: change.chosen.dead.clone(),
             bootstrapped: change.bootstrapped.clone(),
             final_sync_done: change.final_sync_done.clone(),

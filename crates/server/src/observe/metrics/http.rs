@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use quorate_gateway::{ConnectionStats, RedisStats};
 
-use super::table::{LabelledMetric, by_label, metrics, scraped};
+use super::table::{LabelledMetric, metrics, metrics_by_label, scraped};
 
 /// HTTP and Redis frontend counters.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl HttpMetrics {
         register_connections(registry, stats);
         let responses = Responses::register(registry);
         HttpMetrics {
-            by_class: by_label(&responses.http_responses, "class", &CLASSES),
+            by_class: metrics_by_label(&responses.http_responses, "class", &CLASSES),
             throttled: responses.http_requests_throttled,
         }
     }

@@ -30,7 +30,7 @@ pub(super) const OUTCOMES: [&str; 4] = ["ok", "not_found", "rejected", "quorum_t
 pub(crate) struct Operation(pub(super) usize);
 
 impl Operation {
-    pub(crate) fn of(request: &Request) -> Self {
+    pub(crate) fn from_request(request: &Request) -> Self {
         let name = request.name();
         let index = OPERATIONS.iter().position(|operation| *operation == name);
         Operation(index.expect("every request name is listed"))

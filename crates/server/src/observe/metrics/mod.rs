@@ -46,7 +46,7 @@ use labels::{OPERATIONS, OUTCOMES, REASONS, REPLICA_REQUESTS};
 pub(crate) use labels::{Operation, reason_name};
 pub(crate) use node::NodeSample;
 pub(crate) use table::SetMetric;
-use table::{DurationHistogram, by_label, or_unknown};
+use table::{DurationHistogram, metrics_by_label, or_unknown};
 
 /// The metrics of one node.
 pub(crate) struct Metrics {
@@ -64,7 +64,8 @@ pub(crate) struct Metrics {
     pub(crate) health: node::Health,
     pub(crate) notify: notify::Notifications,
     pub(crate) notify_rejections: notify::Rejections,
-    /// The series of `work`, looked up in advance for every label value.
+    /// The request counters by operation and outcome, looked up in advance so that counting needs
+    /// no label lookup.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
     durations: Vec<DurationHistogram>,
     rejected: Vec<Counter>,
@@ -98,9 +99,9 @@ impl Metrics {
         });
         let metrics = Metrics {
             requests,
-            durations: by_label(&work.request_duration_seconds, "operation", &OPERATIONS),
-            rejected: by_label(&work.rejected, "reason", REASONS),
-            replica_requests: by_label(&work.replica_requests, "kind", REPLICA_REQUESTS),
+            durations: metrics_by_label(&work.request_duration_seconds, "operation", &OPERATIONS),
+            rejected: metrics_by_label(&work.rejected, "reason", REASONS),
+            replica_requests: metrics_by_label(&work.replica_requests, "kind", REPLICA_REQUESTS),
             work,
             events: events::EventCounters::register(&mut registry),
             maintenance: maintenance::Maintenance::register(&mut registry),
@@ -127,9 +128,10 @@ impl Metrics {
                 registry
             },
         };
-        // These series must exist before their first report.
+        // Create the series of every work class now, so that they are exported before their first
+        // update.
         let classes = WorkClass::ALL.map(|(_, name)| name);
-        by_label(&metrics.work.background_seconds, "class", &classes);
+        metrics_by_label(&metrics.work.background_seconds, "class", &classes);
         metrics.members.update(&[]);
         metrics.health.disk_free_bytes.report(or_unknown(None));
         metrics
@@ -155,7 +157,7 @@ impl Metrics {
         response: &Response,
     ) {
         self.requests[operation.0][labels::outcome(response)].inc();
-        self.durations[operation.0].0.count_us(duration);
+        self.durations[operation.0].0.record_duration(duration);
         match response {
             Response::Keys(keys) | Response::FencedKeys { keys, .. } => {
                 for key in keys {

@@ -85,7 +85,7 @@ metrics! {
 }
 
 metrics! {
-    /// The largest partition of the node.
+    /// Metrics about the node's largest partition.
     Partitions(largest: &LargestPartitionStats) {
         partition_max_bytes: Gauge = largest.bytes,
             "Size of the largest local partition at its last scrub";

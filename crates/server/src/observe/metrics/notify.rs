@@ -19,7 +19,7 @@ metrics! {
 }
 
 metrics! {
-    /// Counters maintained by the driver.
+    /// The counter of rejected notification requests, which the driver maintains.
     Rejections {
         notify_rejected: Counter,
             "Notification requests rejected by the watched bucket limit; affected watches fall \

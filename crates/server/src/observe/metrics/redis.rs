@@ -36,7 +36,7 @@ pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
     });
 }
 
-/// A counter for each name and outcome that has occurred.
+/// Exports a counter for each combination of Redis command and outcome that has occurred.
 #[derive(Debug)]
 struct CommandCounters(Arc<RedisStats>);
 
@@ -59,10 +59,10 @@ impl EncodeMetric for CommandCounters {
     }
 }
 
-/// Earlier samples of the frontend counters.
+/// Earlier samples of the Redis frontend's counters, from which recent traffic is computed.
 #[derive(Debug, Default)]
 pub(super) struct SampleHistory {
-    /// The number of samples so far.
+    /// The number of samples so far, which serves as a clock in seconds.
     second: u64,
     /// The total and rejected command counts of the latest samples, oldest first.
     latest: VecDeque<(u64, u64)>,

@@ -113,7 +113,7 @@ pub(super) fn encode_text(registry: &Registry) -> String {
 }
 
 /// Looks up the metric for each value of a label, so that counting needs no lookup.
-pub(super) fn by_label<M: Clone + Default>(
+pub(super) fn metrics_by_label<M: Clone + Default>(
     family: &LabelledMetric<M>,
     label: &'static str,
     values: &[&'static str],
@@ -235,7 +235,12 @@ impl EncodeMetric for StorageHistogram {
 fn encode(distribution: &Distribution, factor: f64, mut encoder: MetricEncoder<'_>) -> fmt::Result {
     let buckets: Vec<(f64, u64)> = distribution
         .buckets()
-        .map(|(bound, count)| (bound.map_or(f64::MAX, |bound| scaled(bound, factor)), count))
+        .map(|(bound, count)| {
+            (
+                bound.map_or(f64::MAX, |bound| scale_bound(bound, factor)),
+                count,
+            )
+        })
         .collect();
     let count = buckets.iter().map(|(_, count)| count).sum();
     let sum = distribution.sum() as f64 * factor;
@@ -244,7 +249,7 @@ fn encode(distribution: &Distribution, factor: f64, mut encoder: MetricEncoder<'
 
 /// Scales a bucket's bound. Microseconds are divided by 1e6 and not multiplied by 1e-6, because 200
 /// us would otherwise appear as 0.00019999999999999998 s.
-fn scaled(bound: u64, factor: f64) -> f64 {
+fn scale_bound(bound: u64, factor: f64) -> f64 {
     if factor == MICRO {
         bound as f64 / 1e6
     } else {

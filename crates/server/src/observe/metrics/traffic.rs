@@ -7,15 +7,14 @@ use quorate_protocol::{RedisTraffic, TrafficStats};
 use super::labels::{OPERATIONS, OUTCOMES};
 use super::{Metrics, lock};
 
-/// The client operations that count as reads and as writes, and the outcomes that count as
-/// failures.
+/// The client operations that count as reads in the traffic statistics.
 const READS: [&str; 2] = ["get", "list"];
 const WRITES: [&str; 6] = ["put", "delete", "change", "expire", "lock", "batch"];
 const FAILURES: [&str; 2] = ["rejected", "quorum_timeout"];
 
 /// The length of the sliding window in seconds, with one sample per second.
 pub(super) const SECONDS: usize = 10;
-/// The length of the per-minute history.
+/// The number of minutes in the per-minute history.
 const MINUTES: usize = 60;
 
 /// A snapshot of the cumulative request counters.
@@ -55,7 +54,7 @@ pub(super) struct SampleHistory {
     latest: VecDeque<TrafficSample>,
     /// The number of samples in the current minute, and the last sample of the previous minute.
     minute: (usize, TrafficSample),
-    /// The requests and the p99 in microseconds of each full minute, the oldest first.
+    /// The request count and the p99 latency in microseconds of each full minute, oldest first.
     minutes: VecDeque<(u64, u64)>,
 }
 
@@ -114,9 +113,9 @@ impl Metrics {
     }
 
     fn sample(&self) -> TrafficSample {
-        let reads = indices_of(&READS, &OPERATIONS);
-        let writes = indices_of(&WRITES, &OPERATIONS);
-        let failures = indices_of(&FAILURES, &OUTCOMES);
+        let reads = find_indices(&READS, &OPERATIONS);
+        let writes = find_indices(&WRITES, &OPERATIONS);
+        let failures = find_indices(&FAILURES, &OUTCOMES);
         let count_responses = |operations: &[usize]| -> u64 {
             let counters = operations.iter().flat_map(|index| &self.requests[*index]);
             counters.map(|counter| counter.get()).sum()
@@ -126,7 +125,7 @@ impl Metrics {
         for operation in operations_on_keys() {
             for (index, (bound, count)) in self.durations[*operation].0.buckets().enumerate() {
                 if index == durations.len() {
-                    // The last bucket has no bound.
+                    // The overflow bucket has no upper bound, so use that of the previous bucket.
                     let bound = bound.or(durations.last().map(|last| last.0));
                     durations.push((bound.unwrap_or(0), 0));
                 }
@@ -147,7 +146,7 @@ impl Metrics {
 }
 
 /// Returns the index of each of `names` in `all`.
-fn indices_of(names: &[&str], all: &[&str]) -> Vec<usize> {
+fn find_indices(names: &[&str], all: &[&str]) -> Vec<usize> {
     names
         .iter()
         .map(|name| {

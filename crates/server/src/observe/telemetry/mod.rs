@@ -1,8 +1,8 @@
 //! Sends traces to an OpenTelemetry collector, if `otlp_endpoint` is set.
 //!
-//! [`Tracer`] watches the inputs and outputs of the core, and records a span for each request and
-//! for each replica. At log level debug, it also logs them. [`Exporter`] encodes the spans as OTLP
-//! (`otlp`), and sends them from its own thread.
+//! [`Tracer`] watches the inputs and outputs of the sans-I/O node, and records a span for each
+//! request and for each replica. At log level debug, it also logs them. [`Exporter`] encodes the
+//! spans as OTLP (`otlp`), and sends them from its own thread.
 //!
 //! *Invariant:* no request waits for the collector. Spans that the collector does not accept in
 //! time are dropped and counted. Only at shutdown does a node wait briefly for the remaining spans

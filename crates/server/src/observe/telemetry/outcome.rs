@@ -30,7 +30,7 @@ impl SpanOutcome {
         }
     }
 
-    pub(super) fn of_response(response: &Response) -> Self {
+    pub(super) fn from_response(response: &Response) -> Self {
         let label = response.name();
         match response {
             Response::Rejected(rejection) => SpanOutcome::rejected(label, rejection),
@@ -38,7 +38,7 @@ impl SpanOutcome {
         }
     }
 
-    pub(super) fn of_reply(reply: &ReplicaReply) -> Self {
+    pub(super) fn from_reply(reply: &ReplicaReply) -> Self {
         let label = reply_label(reply);
         match reply {
             ReplicaReply::Rejected(rejection) => SpanOutcome::rejected(label, rejection),

@@ -1,11 +1,11 @@
-//! Records trace spans by observing the core's inputs and outputs. Spans of sampled traces go to
-//! the exporter, and at debug level all spans are logged. The gateway assigns a trace to every HTTP
-//! request, so the debug log shows each node's work for that request.
+//! Records trace spans by observing the sans-I/O node's inputs and outputs. Spans of sampled traces
+//! go to the exporter, and at debug level all spans are logged. The gateway assigns a trace to
+//! every HTTP request, so the debug log shows each node's work for that request.
 //!
 //! A request begins a span, and its response ends it. When a span begins, the tracer writes the
-//! span id into the request header, and the core copies it to every message that it sends for that
-//! request. Spans therefore link to their parents across nodes, without the core knowing about
-//! spans.
+//! span id into the request header, and the node copies it to every message that it sends for that
+//! request. Spans therefore link to their parents across nodes, although `quorate-node` knows
+//! nothing about spans.
 //!
 //! | a span for | begins with | ends with |
 //! |---|---|---|
@@ -80,8 +80,8 @@ impl Tracer {
         }
     }
 
-    /// Records an input. Must be called before the core handles it, because this rewrites request
-    /// headers.
+    /// Records an input. Must be called before the sans-I/O node handles it, because this rewrites
+    /// request headers.
     pub(crate) fn on_input(&mut self, input: &mut Input) {
         match input {
             Input::Request(caller, header, request) => {
@@ -92,7 +92,7 @@ impl Tracer {
                 self.begin_request(SpanKey::ToNode(*from, *id), header, request);
             }
             Input::Message(from, Message::Replica(id, header, request)) => {
-                let route = route_of(request);
+                let route = request_route(request);
                 // The reply to a relayed request goes to the coordinator.
                 let requester = route.and_then(|route| route.coordinator).unwrap_or(*from);
                 let span_key = SpanKey::ToNode(requester, *id);
@@ -110,7 +110,7 @@ impl Tracer {
             Input::Message(from, Message::Response(id, response)) => {
                 self.end(
                     SpanKey::FromNode(*from, *id),
-                    SpanOutcome::of_response(response),
+                    SpanOutcome::from_response(response),
                 );
             }
             Input::Message(from, Message::Reply(id, reply)) => {
@@ -122,7 +122,7 @@ impl Tracer {
                     |span_key, _| matches!(span_key, SpanKey::FromNode(from, _) if from == node),
                 );
             }
-            // This input arrives once a second.
+            // `HostStats` arrives once a second, so it serves as the timer for overdue spans.
             Input::HostStats(_) => self.end_overdue(Instant::now()),
             _ => {}
         }
@@ -147,14 +147,14 @@ impl Tracer {
                     request_name(request),
                     peer,
                 );
-                if route_of(request).is_some_and(|r| r.quiet || r.coordinator.is_some()) {
+                if request_route(request).is_some_and(|r| r.quiet || r.coordinator.is_some()) {
                     self.end(span_key, SpanOutcome::UNCONFIRMED);
                 }
             }
             Output::Send(to, Message::Response(id, response)) => {
                 self.end(
                     SpanKey::ToNode(*to, *id),
-                    SpanOutcome::of_response(response),
+                    SpanOutcome::from_response(response),
                 );
             }
             Output::Send(to, Message::Reply(id, reply)) => {
@@ -163,7 +163,7 @@ impl Tracer {
             Output::Response(caller, response) => {
                 self.end(
                     SpanKey::ToClient(*caller),
-                    SpanOutcome::of_response(response),
+                    SpanOutcome::from_response(response),
                 );
             }
             Output::LocalReplica(step) => self.record_own_replica(step),
@@ -244,7 +244,8 @@ impl Tracer {
             0 => TIMEOUT_MAX,
             timeout_ms => Duration::from_millis(timeout_ms.into()),
         };
-        // A retry to the same node may reuse the request id.
+        // End any open span with the same key, because a retry to the same node may reuse the
+        // request id.
         self.end(span_key, SpanOutcome::UNANSWERED);
         let until = since + timeout + GRACE;
         self.open.insert(span_key, OpenSpan { span, since, until });
@@ -257,11 +258,11 @@ impl Tracer {
     fn on_reply(&mut self, span_key: SpanKey, reply: &ReplicaReply) {
         // `NotForwarded` is sent in addition to the actual reply, so it does not end the span.
         if !matches!(reply, ReplicaReply::NotForwarded(_)) {
-            self.end(span_key, SpanOutcome::of_reply(reply));
+            self.end(span_key, SpanOutcome::from_reply(reply));
         }
     }
 
-    /// Ends a span, if there is one.
+    /// Ends the open span with this key, if there is one.
     fn end(&mut self, span_key: SpanKey, outcome: SpanOutcome) {
         let Some(OpenSpan {
             mut span, since, ..
@@ -308,8 +309,8 @@ impl Tracer {
         }
     }
 
-    /// Records a span for the coordinator's local replica. The core reports this work explicitly,
-    /// because it involves no message.
+    /// Records a span for the coordinator's local replica. The sans-I/O node reports this work
+    /// explicitly, because it involves no message.
     fn record_own_replica(&self, step: &LocalReplicaEvent) {
         if !self.should_record(&step.trace) {
             return;
@@ -355,7 +356,7 @@ fn request_name(request: &ReplicaRequest) -> &'static str {
     }
 }
 
-fn route_of(request: &ReplicaRequest) -> Option<&Route> {
+fn request_route(request: &ReplicaRequest) -> Option<&Route> {
     match request {
         ReplicaRequest::Merge(merge) => Some(&merge.route),
         _ => None,
@@ -396,7 +397,7 @@ mod tests {
             }
         }
 
-        /// Submits a client request, and returns the header as the core would see it.
+        /// Submits a client request, and returns the header as the sans-I/O node would see it.
         fn submit(&mut self, header: Header) -> Header {
             let get = Request::Get(Get::new("cart", "ada", Options::default()));
             let mut input = Input::Request(Caller(1), header, get);

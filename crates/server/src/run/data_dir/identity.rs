@@ -22,7 +22,7 @@ const LAYOUT: &[u8] = b"layout";
 struct Identity {
     cluster: ClusterId,
     node: NodeId,
-    /// Only used in error messages.
+    /// The node's name, which is used only in error messages.
     name: String,
 }
 

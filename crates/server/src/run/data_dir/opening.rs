@@ -54,7 +54,8 @@ fn open_writable_or_read_only(
             Durability::Os => quorate_rocks::Durability::Os,
         },
         block_cache_bytes: sizes.block_cache,
-        // Replicas get the same writes. With equal buffers, they would all flush at once.
+        // Randomize the buffer size. Replicas get the same writes, so with equal buffers they would
+        // all flush at once.
         write_buffer_bytes: rand::random_range(sizes.write_buffers / 4 * 3..=sizes.write_buffers),
         file_bytes: sizes.file,
         open_files_max: sizes.open_files,
@@ -173,7 +174,7 @@ fn record_loss(checked: &ValidatedConfig, loss: &DataLoss) -> io::Result<()> {
 /// Converts a failure to load the stored state into a [`StartError`].
 pub(crate) fn load_error(checked: &ValidatedConfig, reason: String) -> StartError {
     let dir = checked.config.data_dir.clone();
-    // The core reports `StorageError::Corrupt` as text.
+    // The sans-I/O node reports `StorageError::Corrupt` as text.
     if reason.contains("corrupt data in") {
         OpenError::Corrupt { dir, what: reason }.into()
     } else {

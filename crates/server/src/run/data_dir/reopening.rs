@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::run::event::{Event, EventSender};
 
-/// The interval between write probes. A probe on a full disk is cheap.
+/// The interval between attempts to write a probe file. A failed attempt on a full disk is cheap.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The exponential backoff before reopening a database that keeps failing. Each reopen makes the

@@ -133,8 +133,8 @@ impl ShutdownMarker {
                     let same_boot = last.boot_id.is_some() && last.boot_id == boot_id;
                     last.os && !last.closed && !same_boot
                 }
-                // The directory is new, or the file was deleted to mark a loss. The durability of
-                // this start does not matter.
+                // Without a record, either the directory is new, or the file was deleted to mark a
+                // loss. The current durability setting does not matter.
                 None => !new,
             };
             unsynced.then_some(DataLossCause::Unsynced)

@@ -24,7 +24,7 @@ impl AccessTableSnapshot {
     }
 
     pub(super) fn update(&mut self, response: &Response) {
-        match response.clone().of_key() {
+        match response.clone().into_key_response() {
             Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => {
                 self.0 = siblings.into_iter().map(|found| found.value.data).collect();
             }
@@ -48,7 +48,7 @@ impl Driver {
         Some(entry)
     }
 
-    /// Logs the outcome of an administrative request, or a permission denial by the core.
+    /// Logs the outcome of an administrative request, or a permission denial by the sans-I/O node.
     pub(super) fn finish_audit(&self, id: ConnectionId, entry: Option<Entry>, response: &Response) {
         if let Some(entry) = entry {
             entry.finish(response);

@@ -14,18 +14,20 @@ use super::Driver;
 use super::connections::Link;
 use crate::run::event::ConnectionId;
 
-/// A flow counts as light while its pending reads hold fewer bytes than this.
+/// A flow (one client's requests in admission control) counts as light while its pending reads hold
+/// fewer bytes than this.
 const LIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// The minimum charge for a read that uses the memory reserve for light flows, because its value
 /// may not have been loaded from disk yet.
 pub(super) const RESERVE_READ_BYTES_MIN: usize = 256 << 10;
 
-/// The response size without its Redis replies, whose limit covers the per-key framing.
+/// The size of a response apart from its Redis replies. The size limit of those replies already
+/// covers the per-key framing.
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
 
-/// The memory held by pending reads, per flow. Light flows may exceed the response memory limit, up
-/// to the core's limit.
+/// The memory held by pending reads, per admission control flow. Flows that hold little memory may
+/// exceed the response memory limit, up to the sans-I/O node's own limit.
 #[derive(Default)]
 pub(super) struct ReadMemoryUsage {
     bytes: BTreeMap<Flow, usize>,
@@ -74,7 +76,7 @@ impl Driver {
     ) -> Result<ResourcePermit, Rejection> {
         let name = link.credential.as_ref().expect("the peer is a client");
         let limits = &self.config.request_limits;
-        let mut share = limits.pending.share_for(name);
+        let mut share = limits.pending.permit_for_credential(name);
         // `Describe` is exempt from rate limits, because a client needs it to connect.
         let is_describe = matches!(request, Request::Describe);
         let access = &self.config.access;
@@ -92,7 +94,8 @@ impl Driver {
             self.config.throttled_clients.report(name, exceeded.setting);
             return Err(Rejection::Overloaded);
         }
-        // Long polls have their own limits, and administration must work at the limit.
+        // Long polls are exempt because they have their own limits. Administrative requests must
+        // still work when the client is at its limit.
         let is_administrative = || {
             let mut buckets = request.buckets();
             buckets.all(|name| name.starts_with(RESERVED_PREFIX))
@@ -103,7 +106,7 @@ impl Driver {
             && (matches!(request, Request::Notify(_))
                 || share.try_grow(bytes.max(limits.bytes_min), 0));
         if !has_room && is_administrative() {
-            share = limits.administrative.share_for(name);
+            share = limits.administrative.permit_for_credential(name);
             has_room = share.try_grow(1, 0);
         }
         if !has_room {
@@ -115,7 +118,8 @@ impl Driver {
 
     /// Returns the recently throttled clients, for the node status. Call this once a second.
     pub(super) fn recently_throttled(&mut self) -> Vec<ThrottledClient> {
-        // Looking up a flow's name is too expensive to do on every rejection.
+        // Look up the rejected flow's name only here, because that is too expensive to do on every
+        // rejection.
         let flow = self.pending.reads.rejected.take();
         if let Some(name) = flow.and_then(|flow| self.config.access.credential_name(flow)) {
             self.config

@@ -30,11 +30,11 @@ pub(super) struct Link {
 #[derive(Default)]
 pub(super) struct Connections {
     links: HashMap<ConnectionId, Link>,
-    /// The connections that this node dialled, by peer. The core considers exactly these peers to
-    /// be up.
+    /// The connections that this node dialled, by peer. The sans-I/O node considers exactly these
+    /// peers to be up.
     dialled: SmallMap<NodeId, ConnectionId>,
-    /// The connection for responses to each peer: the one that carried its last request, or its
-    /// first connection if it sent none.
+    /// The connection for responses to each peer: the one that carried the peer's last request, or
+    /// the peer's first connection if it has sent no request.
     accepted: SmallMap<NodeId, ConnectionId>,
 }
 
@@ -48,7 +48,10 @@ impl Connections {
     }
 
     /// Returns all connections to or from a node.
-    pub(super) fn with_node(&self, node: NodeId) -> impl Iterator<Item = (ConnectionId, &Link)> {
+    pub(super) fn iter_for_node(
+        &self,
+        node: NodeId,
+    ) -> impl Iterator<Item = (ConnectionId, &Link)> {
         self.links
             .iter()
             .map(|(id, link)| (*id, link))
@@ -189,7 +192,7 @@ impl Driver {
         let Direction::Dialled(node) = direction else {
             // The peer may have restarted, or abandoned its older connections during a partition.
             if let Identity::Node(node) = sender.peer() {
-                self.probe(NodeId(*node), Instant::now());
+                self.probe_connections(NodeId(*node), Instant::now());
             }
             let is_too_late = self.stop_deadline.is_some() && is_client(&direction);
             self.connections.insert(id, direction, sender);
@@ -209,7 +212,7 @@ impl Driver {
         let address = sender.remote_address();
         if self.connections.insert(id, direction, sender) {
             self.relayed.cancel_stale(Some(node));
-            self.input(Input::Down(node));
+            self.handle_input(Input::Down(node));
         }
         tracing::info!(
             node = self.config.name,
@@ -217,7 +220,7 @@ impl Driver {
             %address,
             "up"
         );
-        self.input(Input::Up(node));
+        self.handle_input(Input::Up(node));
         self.update_readiness();
     }
 
@@ -229,7 +232,7 @@ impl Driver {
         self.processes.remove(id);
         match direction {
             Direction::Dialled(node) => {
-                self.probe(node, Instant::now());
+                self.probe_connections(node, Instant::now());
                 self.relayed.cancel_stale(Some(node));
                 // The node's address may have changed.
                 self.is_roster_stale = true;
@@ -239,14 +242,14 @@ impl Driver {
                     %reason,
                     "down"
                 );
-                self.input(Input::Down(node));
+                self.handle_input(Input::Down(node));
                 self.update_readiness();
             }
             Direction::Accepted(Identity::Node(_)) => {}
             Direction::Accepted(Identity::Client(_)) => {
                 let callers = self.pending.remove_client(id, |_| true);
                 if !callers.is_empty() {
-                    self.input(Input::ClientsGone(callers));
+                    self.handle_input(Input::ClientsGone(callers));
                 }
             }
         }
@@ -277,8 +280,8 @@ impl Driver {
 
     /// Handles a process pause (suspension or CPU starvation) longer than the peer timeout.
     /// Monitored peers already consider their connections lost, although they still look open here,
-    /// so the node closes and redials them before sending requests. The core then probes its idle
-    /// peers.
+    /// so the node closes and redials them before sending requests. The sans-I/O node then probes
+    /// its idle peers.
     pub(super) fn on_process_stall(&mut self, stopped: Duration) {
         let node = &self.config.name;
         tracing::warn!(

@@ -71,7 +71,7 @@ impl DecommissionState {
     /// Whether this node is removed and must neither send nor serve this peer request. Layout
     /// exchanges are still allowed, because they may reveal that the peer that rejected this node
     /// was itself removed.
-    pub(super) fn blocks(&self, message: &Message) -> bool {
+    pub(super) fn blocks_message(&self, message: &Message) -> bool {
         if !matches!(self, DecommissionState::Removed(_)) {
             return false;
         }
@@ -87,8 +87,8 @@ impl DecommissionState {
         }
     }
 
-    /// Returns the rejection for a peer's message that is [blocked](Self::blocks), or that could
-    /// create a hint on this node after draining has begun.
+    /// Returns the rejection for a peer's message that is [blocked](Self::blocks_message), or that
+    /// could create a hint on this node after draining has begun.
     pub(super) fn peer_rejection(&self, message: &Message) -> Option<Message> {
         if matches!(
             self,
@@ -102,7 +102,7 @@ impl DecommissionState {
                 Response::Rejected(Rejection::Draining),
             )),
             Message::Replica(id, _, request)
-                if matches!(request, ReplicaRequest::Merge(_)) || self.blocks(message) =>
+                if matches!(request, ReplicaRequest::Merge(_)) || self.blocks_message(message) =>
             {
                 Some(Message::Reply(
                     *id,

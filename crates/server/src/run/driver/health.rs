@@ -114,7 +114,7 @@ impl HealthLog {
 }
 
 impl Driver {
-    /// Passes the result of commits to the core, and reports a failed disk.
+    /// Passes the result of commits to the sans-I/O node, and reports a failed disk.
     pub(super) fn on_commit(&mut self, input: Input) {
         let failed = match &input {
             Input::DiskFailed(reason) if is_transient(reason) => {
@@ -141,7 +141,7 @@ impl Driver {
             }
             _ => false,
         };
-        self.input(input);
+        self.handle_input(input);
         if failed {
             if let Err(error) = self.config.marker.on_disk_failed() {
                 let node = &self.config.name;
@@ -151,13 +151,13 @@ impl Driver {
         }
     }
 
-    /// Passes the measurements of this second to the core and to the metrics.
+    /// Passes the once-per-second host measurements to the sans-I/O node and to the metrics.
     pub(super) fn on_host_sample(&mut self, sample: &HostSample) {
         let stats = self.node.storage().stats();
         self.update_admission(stats.sync_time);
         self.metrics.update_background_work(&self.node);
         let uptime = self.origin.elapsed();
-        let certificate = self.config.certificates.times();
+        let certificate = self.config.certificates.validity();
         let colocated_nodes = self.config.colocated_nodes.as_ref();
         let failed_colocated_nodes = colocated_nodes
             .map(ColocatedNodes::failures)
@@ -195,8 +195,8 @@ impl Driver {
             revoked_peers: self.revoked_peers(),
         };
         self.report_health(&host, &stats);
-        // Bypass `Driver::input`, because the core needs the monotonic time at which the wall clock
-        // was read.
+        // Bypass `Driver::handle_input`, because the sans-I/O node needs the monotonic time at
+        // which the wall clock was read.
         let input = Input::HostStats(Box::new(host));
         self.node.handle(now, input, &mut self.outputs);
         self.metrics.update_regions(&self.node.region_links());

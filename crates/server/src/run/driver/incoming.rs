@@ -28,8 +28,8 @@ impl Driver {
         let bytes = frame.len() as u64;
         self.metrics.work.quic_received_bytes.inc_by(bytes);
         let generation = link.sender.peer_name().generation;
-        // The driver handles certificate messages itself, because the core knows nothing of files
-        // and sockets.
+        // The driver handles certificate messages itself, because the sans-I/O node knows nothing
+        // of files and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
             return match (&link.direction, message) {
                 (Direction::Accepted(from), Ok(CertificateMessage::Request(request, csr))) => {
@@ -129,7 +129,7 @@ impl Driver {
                 if !deduct_queue_time(&mut header, since.elapsed()) {
                     self.metrics.delays.replica_requests_expired.inc();
                     if let ReplicaRequest::Merge(merge) = body {
-                        self.input(Input::MergeDropped(merge));
+                        self.handle_input(Input::MergeDropped(merge));
                     }
                     return;
                 }
@@ -147,7 +147,7 @@ impl Driver {
                     return;
                 }
                 let message = Message::Request(request, header, body);
-                self.input(Input::Message(node, message));
+                self.handle_input(Input::Message(node, message));
             }
             (
                 Direction::Accepted(Identity::Client(name)),
@@ -181,21 +181,21 @@ impl Driver {
                     reserved,
                 };
                 let origin = RequestSource {
-                    flow: Flow::of(name, false),
+                    flow: Flow::for_client(name, false),
                     frontend_time: Duration::ZERO,
                 };
-                self.submit(response_to, origin, header, body, since);
+                self.submit_request(response_to, origin, header, body, since);
             }
             (Direction::Accepted(Identity::Node(node)), message @ Message::Abandon(_)) => {
                 let node = NodeId(*node);
-                self.input(Input::Message(node, message));
+                self.handle_input(Input::Message(node, message));
             }
             (Direction::Accepted(Identity::Client(_)), Message::Abandon(requests)) => {
                 let requests: BTreeSet<_> = requests.into_iter().collect();
                 let callers = self
                     .pending
                     .remove_client(id, |request| requests.contains(&request));
-                self.input(Input::ClientsGone(callers));
+                self.handle_input(Input::ClientsGone(callers));
             }
             (Direction::Accepted(Identity::Client(_)), Message::Request(..)) => {
                 self.close_for_violation(id, "unexpected peer request on a client connection");

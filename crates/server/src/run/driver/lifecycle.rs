@@ -1,4 +1,4 @@
-//! Logs the node's lifecycle state, and passes operators' start commands to the core.
+//! Logs the node's lifecycle state, and passes operators' start commands to the sans-I/O node.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub(super) struct LifecycleLog {
     logged: String,
     /// The start marker that was handled. Its file is kept until the result is durable.
     handled: Option<StartMarker>,
-    /// Why the node rejected that marker, if it did.
+    /// The reason why the node rejected the `handled` start marker, if it did.
     rejection: Option<String>,
     /// Whether the node has tried to record that the cluster exists.
     has_recorded_founding: bool,
@@ -72,7 +72,8 @@ impl Driver {
             self.lifecycle.rejection = None;
             let node = self.config.name.clone();
             match (marker, self.node.awaited_command()) {
-                // The node got this marker with its configuration.
+                // The `Init` marker needs no input, because the node received it with its
+                // configuration.
                 (StartMarker::Init, _) => {}
                 _ if marker.is_expired(&self.config.data_dir) => {
                     let reason = format!(
@@ -85,11 +86,11 @@ impl Driver {
                 }
                 (StartMarker::Found, Some(StartCommand::FoundCluster)) => {
                     tracing::info!(node, "bootstrapping a new cluster");
-                    self.input(Input::FoundCluster);
+                    self.handle_input(Input::FoundCluster);
                 }
                 (StartMarker::ForceStart, Some(StartCommand::ForceStart)) => {
                     tracing::warn!(node, "force-starting from local cluster metadata");
-                    self.input(Input::ForceStart);
+                    self.handle_input(Input::ForceStart);
                 }
                 _ => {
                     let state = self.node.describe_state();

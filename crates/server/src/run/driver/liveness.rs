@@ -1,9 +1,9 @@
 //! The failure detector for connections between nodes: dead peer detection on demand, as in
 //! RFC 3706. Decision 55 gives the reasons.
 //!
-//! An idle connection carries no packets. Keep-alives are sent only while the core monitors the
-//! peer, while a request awaits its response, or between a probe and the peer's next packet. The
-//! connection is closed if the peer is silent for too long during such a period.
+//! An idle connection carries no packets. Keep-alives are sent only while the sans-I/O node
+//! monitors the peer, while a request awaits its response, or between a probe and the peer's next
+//! packet. The connection is closed if the peer is silent for too long during such a period.
 //!
 //! Clients monitor their own connections.
 
@@ -50,7 +50,7 @@ impl TrackedConnection {
     }
 }
 
-/// The tracked connections.
+/// The failure detector's state: the connections on which packets are expected, and its timers.
 pub(super) struct LivenessMonitor {
     trackers: HashMap<ConnectionId, TrackedConnection>,
     /// When the next keep-alives are due.
@@ -174,8 +174,8 @@ impl Driver {
     }
 
     /// Probes all connections with a node. Their timeouts start at `since`.
-    pub(super) fn probe(&mut self, node: NodeId, since: Instant) {
-        for (id, link) in self.connections.with_node(node) {
+    pub(super) fn probe_connections(&mut self, node: NodeId, since: Instant) {
+        for (id, link) in self.connections.iter_for_node(node) {
             let since = since.max(link.opened_at);
             self.liveness.track(id, &link.sender, since);
             link.sender.ping();
@@ -245,7 +245,7 @@ impl Driver {
         // merely stalled then finds its connection closed, and knows that it may have missed writes
         // (rule R17).
         for (node, since) in overdue {
-            self.probe(node, since);
+            self.probe_connections(node, since);
         }
         for id in silent {
             self.remove_connection(id, &CloseReason::Silent);

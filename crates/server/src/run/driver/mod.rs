@@ -1,14 +1,14 @@
-//! The event loop of a node. It passes events to the core (`quorate-node`) and executes the core's
-//! outputs. It is one loop on one thread.
+//! The event loop of a node. It passes events to the sans-I/O node (`quorate-node`), and executes
+//! the resulting outputs. It is one loop on one thread.
 //!
 //! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_ITERATION_MAX`, before it
 //! sends anything. The frames of many requests therefore leave in one write, and no request needs a
 //! task of its own. New requests get only [`NEW_WORK_TIME_MAX`] of an iteration, and the others
 //! wait in admission control.
 //!
-//! *Invariant:* the core learns of a lost connection after all messages that arrived on it, and
-//! before all messages that arrive on the next connection to the same node. The only exception is a
-//! message with a new layout, which may be held back (`new_layouts`).
+//! *Invariant:* the sans-I/O node learns of a lost connection after all messages that arrived on
+//! it, and before all messages that arrive on the next connection to the same node. The only
+//! exception is a message with a new layout, which may be held back (`new_layouts`).
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -106,7 +106,8 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// need one round trip, and a hung client must not delay the shutdown.
 const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// An iteration gives background work half the time that its events took, but at least this.
+/// The minimum time budget for background work in one iteration. Above this minimum, the budget is
+/// half the time that the iteration's events took.
 const BACKGROUND_TIME_MIN: Duration = Duration::from_micros(300);
 
 /// The loop runs at least this often, so that it notices when the process was suspended.
@@ -120,8 +121,8 @@ pub(crate) struct DriverConfig {
     pub(crate) id: NodeId,
     /// The nodes to dial. The dialler task subscribes to this channel.
     pub(crate) roster: watch::Sender<Vec<NodeSpec>>,
-    /// The other nodes of the live layouts, with the addresses in these layouts. Gossip does not
-    /// change them.
+    /// The other nodes of the live layouts, with the addresses that these layouts list. Gossip does
+    /// not change these addresses.
     pub(crate) layout_members: watch::Sender<Vec<NodeSpec>>,
     /// The version of the latest layout, and this node's address in it. The gossip task subscribes
     /// to them.
@@ -136,8 +137,8 @@ pub(crate) struct DriverConfig {
     pub(crate) own: NodeSpec,
     /// The configured network profile. `None` selects it from the layouts.
     pub(crate) network: Option<Network>,
-    /// The QUIC endpoint. It starts with the default timers, and the driver keeps them in sync with
-    /// its own.
+    /// The QUIC endpoint. It starts with the default timers, and the driver keeps them equal to the
+    /// failure detector's timers.
     pub(crate) endpoint: Endpoint,
     /// The limit on the total size of the urgent frames queued for all peers, in bytes.
     pub(crate) queued_bytes_max: usize,
@@ -154,7 +155,7 @@ pub(crate) struct DriverConfig {
     pub(crate) certificates: CertificateHandle,
     /// Notified to reload the HTTPS certificate.
     pub(crate) check_https: Arc<Notify>,
-    /// The flows whose requests the gateway sheds.
+    /// The admission control flows whose queues are full. The gateway sheds their requests.
     pub(crate) saturated_flows: SaturatedFlows,
     /// The clients that have reached a limit.
     pub(crate) throttled_clients: ThrottledClients,
@@ -174,7 +175,7 @@ pub(crate) struct Driver {
     node: Node,
     config: DriverConfig,
     readiness: Readiness,
-    /// The instant at which the core's clock reads zero.
+    /// The instant at which the sans-I/O node's clock reads zero.
     origin: Instant,
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
@@ -211,7 +212,7 @@ pub(crate) struct Driver {
     backlogs: BacklogTable<Caller>,
     relayed: ForwardedRequests,
     outputs: Vec<Output>,
-    /// Inputs for the core that result from messages that could not be sent.
+    /// Inputs for the sans-I/O node that result from messages that could not be sent.
     follow_ups: Vec<Input>,
     warnings: PeerWarnings,
     processes: PeerProcessTable,
@@ -231,8 +232,8 @@ pub(crate) struct Driver {
     decommission: DecommissionState,
     /// When the requests of disconnected frontend clients were last cancelled.
     swept: Instant,
-    /// Whether any prefetch completed in this iteration. The core is notified only once per
-    /// iteration, because each notification scans all parked requests.
+    /// Whether any prefetch completed in this iteration. The sans-I/O node is notified only once
+    /// per iteration, because each notification scans all parked requests.
     has_prefetched: bool,
 }
 
@@ -306,7 +307,7 @@ impl Driver {
         let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
         let mut last_iteration = Instant::now();
         self.update_readiness();
-        while !self.is_done() {
+        while !self.should_exit() {
             self.set_timer(timer.as_mut());
             self.start_saving_revocations();
             let is_saving = self.revocation.is_saving();
@@ -356,25 +357,26 @@ impl Driver {
             };
             self.check_liveness();
             if std::mem::take(&mut self.has_prefetched) {
-                self.input(Input::Prefetched);
+                self.handle_input(Input::Prefetched);
             }
-            self.admit();
+            self.admit_pending_requests();
             let background_time = BACKGROUND_TIME_MIN.max(began.elapsed() / 2);
             let mut yielded = Duration::ZERO;
             if arrived.is_some() && self.is_due() {
                 // Let the connections send first, so that no message waits for background work.
-                self.execute();
+                self.process_pending_work();
                 let yielded_at = Instant::now();
                 tokio::task::yield_now().await;
                 yielded = yielded_at.elapsed();
             }
-            self.wake(background_time);
-            self.execute();
+            self.run_due_timers(background_time);
+            self.process_pending_work();
             if self.is_stopping {
                 self.check_decommission();
             }
             self.publish_overload();
-            // Any message may have changed the readiness.
+            // While the node is not ready, recheck in every iteration, because any message may
+            // change that.
             if !self.readiness.is_ready() {
                 self.update_readiness();
             }
@@ -382,9 +384,9 @@ impl Driver {
             work.requests_in_flight.report(self.node.in_flight());
             work.event_loop_lag_seconds
                 .0
-                .count_us(began.elapsed() - yielded);
+                .record_duration(began.elapsed() - yielded);
             if let Some(delay) = arrived.map(|arrival| arrival.elapsed()) {
-                work.queueing_delay_seconds.0.count_us(delay);
+                work.queueing_delay_seconds.0.record_duration(delay);
                 self.node.note_queueing_delay(delay);
             }
             if self.stop_deadline.is_some()
@@ -402,10 +404,11 @@ impl Driver {
         }
     }
 
-    /// Writes the core's commits, and sends its messages and responses.
-    fn execute(&mut self) {
+    /// Admits requests, submits the sans-I/O node's commits, and sends its messages and responses,
+    /// until no work is left.
+    fn process_pending_work(&mut self) {
         loop {
-            self.admit();
+            self.admit_pending_requests();
             while let Some(input) = self.node.submit() {
                 self.on_commit(input);
             }
@@ -413,11 +416,12 @@ impl Driver {
             self.release_deferred();
             self.respond_to_notify_requests();
             if !self.outputs.is_empty() || !self.follow_ups.is_empty() {
-                self.flush();
+                self.execute_outputs();
             } else if self.is_stopping && self.stop_deadline.is_none() && self.backlogs.is_drained()
             {
-                // From here on, QUIC clients cannot poll.
-                self.drain();
+                // Draining waits until the backlogs are drained, because QUIC clients cannot poll
+                // once it has begun.
+                self.start_draining();
             } else {
                 break;
             }
@@ -450,7 +454,7 @@ impl Driver {
         Time(self.origin.elapsed().as_micros() as u64)
     }
 
-    fn is_done(&self) -> bool {
+    fn should_exit(&self) -> bool {
         self.stop_deadline.is_some_and(|until| {
             let remaining = until.saturating_duration_since(Instant::now());
             let awaits_clients = remaining > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
@@ -483,7 +487,7 @@ impl Driver {
         }
     }
 
-    fn input(&mut self, mut input: Input) {
+    fn handle_input(&mut self, mut input: Input) {
         debug_assert!(
             self.layout_job(&input).is_none(),
             "the event loop must not compute a layout"
@@ -504,17 +508,17 @@ impl Driver {
         }
     }
 
-    /// Whether the core's next wake-up is due.
+    /// Whether the sans-I/O node's next wake-up is due.
     fn is_due(&self) -> bool {
         self.node.wake_at().is_some_and(|at| at <= self.now())
     }
 
-    /// Runs the core's timers and background work for up to about `time_max`.
-    fn wake(&mut self, time_max: Duration) {
+    /// Runs the sans-I/O node's timers and background work for up to about `time_max`.
+    fn run_due_timers(&mut self, time_max: Duration) {
         let until = Instant::now() + time_max;
         while self.is_due() {
             let began = Instant::now();
-            self.input(Input::Wake);
+            self.handle_input(Input::Wake);
             self.node.record_wake_duration(began.elapsed());
             if Instant::now() >= until {
                 break;
@@ -549,7 +553,7 @@ impl Driver {
                     response_to,
                     is_own: origin.is_none(),
                 };
-                self.submit(
+                self.submit_request(
                     response_to,
                     origin.unwrap_or_default(),
                     header,
@@ -568,8 +572,8 @@ impl Driver {
                 self.gossip_members = members;
                 self.is_roster_stale = true;
             }
-            Event::Suspected(node) => self.probe(node, Instant::now()),
-            Event::NewerLayout(node) => self.input(Input::NewerLayout(node)),
+            Event::Suspected(node) => self.probe_connections(node, Instant::now()),
+            Event::NewerLayout(node) => self.handle_input(Input::NewerLayout(node)),
             Event::HostSample(sample) => {
                 self.end_abandoned_requests();
                 self.limit_send_queues();
@@ -599,15 +603,15 @@ impl Driver {
 
     /// Stops accepting requests, and sends a shutdown notice to peers and clients. The loop exits
     /// once pending requests have drained.
-    fn drain(&mut self) {
+    fn start_draining(&mut self) {
         tracing::info!(
             node = self.config.name,
             requests = self.pending.len(),
             "draining"
         );
         self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);
-        self.admit_all();
-        self.input(Input::Drain);
+        self.admit_all_requests();
+        self.handle_input(Input::Drain);
         self.release_held_applies();
         for id in self.connections.clients().collect::<Vec<_>>() {
             let _ = self.send_frame(id, Message::STOPPING.encode());

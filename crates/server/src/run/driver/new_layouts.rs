@@ -1,5 +1,5 @@
-//! New layouts: before the core uses a layout, the driver first connects to its new nodes, and then
-//! computes it on another thread.
+//! New layouts: before the sans-I/O node uses a layout, the driver first connects to its new nodes,
+//! and then computes it on another thread.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,13 +19,13 @@ use super::roster::EXTRA_PEER_TIME;
 const DEFER_TIME_MAX: Duration = Duration::from_millis(500);
 
 impl Driver {
-    /// Passes an input to the core. If it contains a newer layout with nodes that are not connected
-    /// yet, the input is held back until they are. Once the core knows the layout, writes must
-    /// reach these nodes, and pending writes would fail without a connection.
+    /// Passes an input to the sans-I/O node. If the input contains a newer layout with nodes that
+    /// are not connected yet, it is held back until they are. Once the layout is in use, writes
+    /// must reach these nodes, and pending writes would fail without a connection.
     pub(super) fn input_when_ready(&mut self, input: Input) {
         let now = Instant::now();
         let mut missing = BTreeSet::new();
-        if let Some((version, nodes)) = newest_layout_in(&input)
+        if let Some((version, nodes)) = newest_layout(&input)
             && version > self.layout_version()
             && self.node.accepts_layouts_of(&input)
         {
@@ -65,11 +65,12 @@ impl Driver {
         }
     }
 
-    /// Passes an input to the core. If it applies a layout, it is held back until that layout is
-    /// computed. Only one computation runs at a time, because it may need a gigabyte of memory.
+    /// Passes an input to the sans-I/O node. An input that applies a layout is held back until that
+    /// layout is computed. Only one computation runs at a time, because it may need a gigabyte of
+    /// memory.
     fn input_when_computed(&mut self, input: Input) {
         let Some(job) = self.layout_job(&input) else {
-            return self.input(input);
+            return self.handle_input(input);
         };
         if self.layout_task.is_empty() {
             self.layout_task.spawn_blocking(|| job.run());
@@ -102,7 +103,7 @@ impl Driver {
 }
 
 /// The version and the nodes of the layout that an input contains or proposes.
-fn newest_layout_in(input: &Input) -> Option<(u64, &[NodeSpec])> {
+fn newest_layout(input: &Input) -> Option<(u64, &[NodeSpec])> {
     fn latest(live: &LiveLayouts) -> (u64, &[NodeSpec]) {
         (live.newest().version(), live.newest().nodes())
     }

@@ -1,4 +1,5 @@
-//! Serves long polls from this node's backlogs, and proxies those of its frontends to other nodes.
+//! Serves long polls from this node's notification backlogs, and forwards the long polls of its
+//! HTTP and Redis clients to other nodes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,8 +23,8 @@ pub(super) struct ForwardedRequests {
 }
 
 impl ForwardedRequests {
-    /// Registers a request, and returns its id. Ids count down from `u64::MAX`, because the core
-    /// uses the lower half.
+    /// Registers a request, and returns its id. Ids count down from `u64::MAX`, because the
+    /// sans-I/O node uses the lower half of the id range.
     fn insert(&mut self, node: NodeId, response_to: oneshot::Sender<Response>) -> RequestId {
         self.count += 1;
         let id = RequestId(u64::MAX - self.count);
@@ -86,7 +87,9 @@ impl Driver {
         }
         let now = self.uptime();
         let payer = Principal::quota_owner(&header.principals);
-        let is_exhausted = self.backlogs.submit_as(now, payer, caller, request.action);
+        let is_exhausted = self
+            .backlogs
+            .submit_with_credential(now, payer, caller, request.action);
         if is_exhausted && let Some(payer) = payer {
             self.config
                 .throttled_clients
@@ -109,10 +112,11 @@ impl Driver {
     }
 
     pub(super) fn on_changed(&mut self, bucket: &str, key: String) {
-        self.backlogs.changed(self.uptime(), bucket, key);
+        self.backlogs.record_change(self.uptime(), bucket, key);
     }
 
-    /// Queues backlog responses, and reports the buckets with listeners to the core.
+    /// Queues the responses to long polls, and tells the sans-I/O node which buckets have
+    /// listeners.
     pub(super) fn respond_to_notify_requests(&mut self) {
         let now = self.uptime();
         let node = &mut self.node;
@@ -123,7 +127,7 @@ impl Driver {
             .set_closed(self.is_stopping || is_outside_layout);
         let responses = self
             .backlogs
-            .responses(now, layout.version(), |b| node.generation_of(b));
+            .take_responses(now, layout.version(), |b| node.generation_of(b));
         for (caller, response) in responses {
             if response == Response::Rejected(Rejection::Overloaded) {
                 self.metrics.notify_rejections.notify_rejected.inc();

@@ -1,4 +1,4 @@
-//! Executes the outputs of the core, and sends messages to nodes and clients.
+//! Executes the outputs of the sans-I/O node, and sends messages to nodes and clients.
 
 use bytes::Bytes;
 use quorate_node::{Event, Input, Output};
@@ -11,16 +11,16 @@ use super::urgency::background_priority;
 use super::warnings::PeerWarning;
 use crate::run::event::ConnectionId;
 
-/// Replaces an oversized write response. A rejection would wrongly imply that the write was not
-/// applied.
+/// The response that replaces an oversized write response. A rejection would wrongly imply that the
+/// write was not applied.
 pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::no_response(false, true);
 
 /// If a client's send queue cannot even take a response of this size, its connection is closed.
 const REJECTION_BYTES_MAX: usize = 128;
 
 impl Driver {
-    /// Executes the core's outputs until there are none left.
-    pub(super) fn flush(&mut self) {
+    /// Executes the sans-I/O node's outputs until there are none left.
+    pub(super) fn execute_outputs(&mut self) {
         while !self.outputs.is_empty() || !self.follow_ups.is_empty() {
             for mut output in std::mem::take(&mut self.outputs) {
                 if let Some(tracer) = &mut self.config.tracer {
@@ -50,7 +50,7 @@ impl Driver {
                 }
             }
             for input in std::mem::take(&mut self.follow_ups) {
-                self.input(input);
+                self.handle_input(input);
             }
         }
     }
@@ -100,7 +100,7 @@ impl Driver {
     }
 
     fn send(&mut self, node: NodeId, message: Message) {
-        if self.decommission.blocks(&message) {
+        if self.decommission.blocks_message(&message) {
             return;
         }
         let id = match message {
@@ -109,8 +109,8 @@ impl Driver {
             }
             Message::Response(..) | Message::Reply(..) => self.connections.accepted(node),
         };
-        // Without a connection the peer is down. The core and the peer know that already, or are
-        // about to learn it.
+        // Without a connection, the peer counts as down. Both the sans-I/O node and the peer know
+        // that already, or are about to learn it.
         let Some(id) = id else {
             return;
         };
@@ -240,8 +240,8 @@ impl Driver {
         }
     }
 
-    /// Closes the connection of a peer that reads too slowly or not at all. The core then treats
-    /// the peer as down, and pending requests continue without it.
+    /// Closes the connection of a peer that reads too slowly or not at all. The sans-I/O node then
+    /// treats the peer as down, and pending requests continue without it.
     pub(super) fn close_backlogged(&mut self, id: ConnectionId, error: &dyn std::fmt::Display) {
         let Some(link) = self.connections.get(id) else {
             return;

@@ -1,5 +1,5 @@
-//! Reports overload: to the gateway, which sheds; to the core, which defers background work; and to
-//! operators, in the status.
+//! Reports overload to the gateway, which sheds requests, to the sans-I/O node, which defers
+//! background work, and to operators through the node status.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use quorate_protocol::{Flow, OverloadStatus};
 
 use super::Driver;
 
-/// The status covers this many seconds.
+/// The overload status covers this many recent seconds.
 const SECONDS: usize = 10;
 
 /// The recent overload of this node.
@@ -15,7 +15,8 @@ const SECONDS: usize = 10;
 pub(super) struct OverloadLog {
     seconds: VecDeque<OverloadSample>,
     rejected_total: u64,
-    /// The busiest flow in the latest second of overload, and its share in percent.
+    /// The busiest admission control flow in the latest second of overload, and its share of the
+    /// load in percent.
     busiest: Option<(Flow, u8)>,
 }
 
@@ -26,8 +27,8 @@ struct OverloadSample {
 }
 
 impl Driver {
-    /// Publishes the state of admission control to the gateway and the core, at the end of an
-    /// iteration.
+    /// Publishes the state of admission control to the gateway and the sans-I/O node, at the end of
+    /// an iteration.
     pub(super) fn publish_overload(&mut self) {
         let now = self.now();
         let admission = &self.pending.admission;
@@ -51,7 +52,8 @@ impl Driver {
         let runs_deferred_work = self.node.runs_deferred_work();
         if second.rejected > 0 || second.has_queue {
             log.busiest = admission.busiest_flow().or(log.busiest);
-            // The driver has not seen the requests that the gateway has shed.
+            // Report the overload explicitly, because the driver never sees the requests that the
+            // gateway sheds.
             self.node.note_overload();
         }
         if log.seconds.len() == SECONDS {

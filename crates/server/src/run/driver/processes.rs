@@ -18,7 +18,8 @@ use super::Driver;
 use super::warnings::PeerWarning;
 use crate::run::event::ConnectionId;
 
-/// Rejections further apart than this are treated as separate incidents.
+/// Rejections of a duplicate process that are further apart than this are treated as separate
+/// incidents.
 const INCIDENT_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The process at the other end of an accepted connection.
@@ -53,7 +54,8 @@ enum ProcessAdmission {
     /// The process is accepted as the node, and replaces the duplicate or exited process on the
     /// given connection.
     Replaces(ConnectionId, SocketAddr),
-    /// Rejected: the process at the given address is the node.
+    /// The process is rejected, because another process at the given address is already connected
+    /// as this node.
     Rejected(SocketAddr),
 }
 

@@ -7,7 +7,7 @@ use quorate_protocol::{MaintenanceStatus, MaintenanceTask};
 /// The interval between progress log lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The recovery in progress. Each keyspace has its own partitions.
+/// The progress of the current recovery from data loss. Partitions are counted once per keyspace.
 #[derive(Default)]
 pub(super) struct RecoveryLog {
     /// The number of recovered partitions. It is counted from events, because a small recovery can
@@ -33,7 +33,7 @@ impl RecoveryLog {
         self.recovered += 1;
     }
 
-    /// Logs what has changed. Call this once a second.
+    /// Logs the start, progress or completion of a recovery. Call this once a second.
     pub(super) fn log(&mut self, node: &str, uptime: Duration, status: &MaintenanceStatus) {
         let remaining = status.recovering;
         for line in self.advance(uptime, remaining) {
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(check(13, 0, 5), []);
         assert_eq!(check(14, 5, 0), [finished(8, 12)]);
         assert_eq!(check(15, 0, 0), []);
-        // This one begins and ends between two checks.
+        // The next recovery begins and ends between two checks.
         let both = [RecoveryEvent::Started { partitions: 8 }, finished(8, 0)];
         assert_eq!(check(16, 8, 0), both);
     }

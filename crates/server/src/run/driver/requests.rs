@@ -1,4 +1,5 @@
-//! Requests of this node's clients: the driver passes them to the core, and returns the responses.
+//! Requests of this node's clients: the driver passes them to the sans-I/O node, and returns the
+//! responses.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use super::outgoing::OUTCOME_UNKNOWN;
 use crate::observe::metrics::{Operation, SetMetric as _};
 use crate::run::event::ConnectionId;
 
-/// A longer sync is a write stall, which counts as overload.
+/// A disk sync that takes longer than this is a write stall, which counts as overload.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// How often the requests of disconnected clients are cancelled while at least half of
@@ -27,7 +28,7 @@ const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
 /// Each sweep scans all pending requests.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The destination of the response.
+/// Where to send the response to a request.
 pub(super) enum Responder {
     Frontend {
         response_to: oneshot::Sender<Response>,
@@ -80,7 +81,7 @@ impl PendingRequest {
     }
 }
 
-/// A request that has not been passed to the core yet.
+/// A request that has not been passed to the sans-I/O node yet.
 pub(super) struct IncomingRequest {
     caller: Caller,
     header: Header,
@@ -117,7 +118,7 @@ impl PendingRequests {
         self.requests.contains_key(&caller)
     }
 
-    /// Adds a request, and returns the [`Caller`] id that identifies it to the core.
+    /// Adds a request, and returns the [`Caller`] id that identifies it to the sans-I/O node.
     fn insert(&mut self, request: PendingRequest) -> Caller {
         self.last_caller += 1;
         let caller = Caller(self.last_caller);
@@ -195,7 +196,7 @@ impl PendingRequests {
 /// remains, in which case the sender has already given up.
 pub(super) fn deduct_queue_time(header: &mut Header, waited: Duration) -> bool {
     let waited_ms = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
-    // 0 means the default deadline, or none.
+    // A timeout of 0 means the default deadline or no deadline, so there is nothing to deduct.
     if header.timeout_ms == 0 || waited_ms == 0 {
         return true;
     }
@@ -209,12 +210,12 @@ impl Driver {
         self.swept = Instant::now();
         let abandoned = self.pending.remove_abandoned();
         if !abandoned.is_empty() {
-            self.input(Input::ClientsGone(abandoned));
+            self.handle_input(Input::ClientsGone(abandoned));
         }
     }
 
     /// Handles a client request that has been queued since `since`.
-    pub(super) fn submit(
+    pub(super) fn submit_request(
         &mut self,
         response_to: Responder,
         origin: RequestSource,
@@ -243,7 +244,7 @@ impl Driver {
         }
         let caller = self.pending.insert(PendingRequest {
             response_to,
-            operation: (!is_own).then(|| Operation::of(&request)),
+            operation: (!is_own).then(|| Operation::from_request(&request)),
             since,
             permit: None,
             read: None,
@@ -253,10 +254,11 @@ impl Driver {
         let cost = if is_own {
             None
         } else {
-            RequestCost::of(origin.flow, &header, &request)
+            RequestCost::for_request(origin.flow, &header, &request)
         };
         if cost.is_some() && header.timeout_ms == 0 {
-            // The wait counts against the default timeout, too.
+            // Make the default timeout explicit, so that the time spent in the queue is deducted
+            // from it too.
             header.timeout_ms = self.node.default_timeout().as_millis() as u32;
         }
         let flow = (!is_own && !header.is_admin).then_some(origin.flow);
@@ -268,7 +270,7 @@ impl Driver {
             flow,
         };
         let Some(cost) = cost else {
-            return self.begin(incoming);
+            return self.start_request(incoming);
         };
         let now = self.now();
         let cost = cost.with_frontend_time(origin.frontend_time);
@@ -276,7 +278,7 @@ impl Driver {
     }
 
     /// Carries out the decisions of admission control.
-    pub(super) fn admit(&mut self) {
+    pub(super) fn admit_pending_requests(&mut self) {
         loop {
             let now = self.now();
             let may_begin = !self.new_work_time.is_zero();
@@ -295,8 +297,12 @@ impl Driver {
                     };
                     pending.permit = Some(permit);
                     let waited = now.since(queued_at);
-                    self.metrics.work.admission_delay_seconds.0.count_us(waited);
-                    self.begin(incoming);
+                    self.metrics
+                        .work
+                        .admission_delay_seconds
+                        .0
+                        .record_duration(waited);
+                    self.start_request(incoming);
                     self.new_work_time = self.new_work_time.saturating_sub(self.now().since(now));
                 }
                 AdmissionDecision::Shed((_, incoming)) => {
@@ -336,15 +342,17 @@ impl Driver {
         }
     }
 
-    /// Begins all queued requests, because the core will accept no more.
-    pub(super) fn admit_all(&mut self) {
+    /// Starts all requests in the admission queue, because the sans-I/O node accepts no more once
+    /// it is draining.
+    pub(super) fn admit_all_requests(&mut self) {
         self.pending.admission.lift_limit();
         self.new_work_time = Duration::MAX;
-        self.admit();
+        self.admit_pending_requests();
     }
 
-    /// Passes the baseline latency to admission control, and reports its limit. A write waits for
-    /// the sync in progress, and then for its own.
+    /// Passes the baseline latency to admission control, and reports the concurrency limit. The
+    /// baseline includes two syncs, because a write waits for the sync in progress and then for its
+    /// own.
     pub(super) fn update_admission(&mut self, sync_time: Duration) {
         let base = self.node.network_latency() + 2 * sync_time.min(SYNC_TIME_MAX);
         self.pending.admission.set_base_latency(base);
@@ -365,8 +373,9 @@ impl Driver {
         })
     }
 
-    /// Passes a request to the core, unless its timeout has expired or the response memory is full.
-    fn begin(&mut self, incoming: IncomingRequest) {
+    /// Passes a request to the sans-I/O node, unless its timeout has expired or the response memory
+    /// is full.
+    fn start_request(&mut self, incoming: IncomingRequest) {
         let IncomingRequest {
             caller,
             mut header,
@@ -374,14 +383,14 @@ impl Driver {
             since,
             flow,
         } = incoming;
-        // Values stay in memory until their clients have received them. So reject a read before the
-        // core reads the value. The core repeats this check if the read waits for a prefetch.
+        // Values stay in memory until their clients have received them, so reject a read before its
+        // value is loaded. The sans-I/O node repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
         let response_bytes_max = self.config.frontends.limits.response_memory_max();
         let read_bytes = self.node.storage().read_bytes_in_use();
         let reader = if is_get { flow } else { None };
-        // Light flows switch to the reserve early, because the memory may fill up during a
-        // prefetch.
+        // Flows that hold little memory switch to the reserve early, because the response memory
+        // may fill up during a prefetch.
         let uses_reserve = read_bytes >= response_bytes_max / 2
             && reader.is_some_and(|flow| self.pending.reads.is_light(flow));
         header.uses_response_memory = reader.is_some() && !uses_reserve;
@@ -420,7 +429,7 @@ impl Driver {
         if let Response::Described(description) = &mut response
             && description.node.is_empty()
         {
-            // The core knows only the names of nodes that are in a layout.
+            // The sans-I/O node knows only the names of nodes that are in a layout.
             description.node.clone_from(&self.config.name);
         }
         if let Some(permit) = waiting.permit {
@@ -505,7 +514,7 @@ mod tests {
                     share: None,
                     reserved: None,
                 },
-                operation: Some(Operation::of(&Request::Describe)),
+                operation: Some(Operation::from_request(&Request::Describe)),
                 since: Instant::now(),
                 permit: None,
                 read: None,

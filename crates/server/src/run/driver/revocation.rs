@@ -24,7 +24,7 @@ use super::requests::Responder;
 use crate::run::event::ConnectionId;
 use crate::run::peers::gossip;
 use crate::run::revocations::{
-    check_capacity, save, saved_notices, saved_revocations, validate, within_layout,
+    check_capacity, limit_to_layout_version, save, saved_notices, saved_revocations, validate,
 };
 
 /// The driver's state for the revocation list.
@@ -32,20 +32,21 @@ use crate::run::revocations::{
 pub(super) struct RevocationState {
     /// Notices from members that this node is revoked, as last copied from the endpoint.
     notices: Vec<RevocationNotice>,
-    /// Whether the list or the notices have changed since the last save began.
+    /// Whether the revocation list or the notices have changed since the last save began.
     needs_save: bool,
     /// The save in progress, if any.
     pub(super) save_task: JoinSet<Result<(), String>>,
     has_save_failed: bool,
     /// The revoke requests that are waiting for a save, each with the revocations that it added.
     unconfirmed: Vec<(Caller, Revocations)>,
-    /// The peers with an announcement that this node has not adopted completely.
+    /// The peers that announced revocations which this node has not adopted yet.
     ignored_peers: BTreeSet<NodeId>,
     /// The latest layout version and the live members when they were last checked.
     trusted: (u64, BTreeSet<u64>),
     /// The current layout's version when the layout history was last read.
     history_version: u64,
-    /// The nodes of all remembered layouts, each with the generation that follows its last layout.
+    /// The nodes of all layouts in the history, each with the certificate generation that follows
+    /// its last layout.
     past_members: SmallMap<NodeId, (NodeSpec, u64)>,
 }
 
@@ -57,7 +58,7 @@ impl RevocationState {
 }
 
 /// Encodes the frame that announces revocations, or returns `None` if there are none.
-fn announcement(revoked: Revocations) -> Option<Bytes> {
+fn encode_announcement(revoked: Revocations) -> Option<Bytes> {
     if revoked.is_empty() {
         return None;
     }
@@ -122,11 +123,11 @@ impl Driver {
     pub(super) fn send_revocations(&self, sender: &Sender) {
         let all = self.config.endpoint.revocations();
         let revoked = if matches!(sender.peer(), Identity::Client(_)) {
-            all.of_nodes()
+            all.node_revocations()
         } else {
             Revocations::clone(&all)
         };
-        if let Some(frame) = announcement(revoked) {
+        if let Some(frame) = encode_announcement(revoked) {
             // The connection may have ended.
             let _ = sender.send(frame);
         }
@@ -139,7 +140,7 @@ impl Driver {
     /// Handles the revocations that another node has announced.
     pub(super) fn on_announcement(&mut self, from: NodeId, revoked: &Revocations) {
         if self.is_live_member(from) {
-            self.adopt_revocations(&within_layout(revoked, self.layout_version()));
+            self.adopt_revocations(&limit_to_layout_version(revoked, self.layout_version()));
         }
         let known = self.config.endpoint.revocations();
         if !revoked.without(&known).is_empty() {
@@ -162,8 +163,8 @@ impl Driver {
         let request = Message::Request(RequestId(0), Header::default(), Request::Revocations);
         let frame = request.encode();
         for node in std::mem::take(&mut self.revocation.ignored_peers) {
-            // Without a connection there is nothing to do, because each new connection starts with
-            // the full list.
+            // A peer that is not connected needs no request, because each new connection starts
+            // with the full revocation list.
             if let Some(id) = self.connections.dialled(node) {
                 let _ = self.send_frame(id, frame.clone());
             }
@@ -173,10 +174,10 @@ impl Driver {
     /// Enforces and announces the revocations that are new to this node, and schedules a save.
     fn adopt_revocations(&mut self, revoked: &Revocations) {
         let new = revoked.without(&self.config.endpoint.revocations());
-        let Some(for_nodes) = announcement(new.clone()) else {
+        let Some(for_nodes) = encode_announcement(new.clone()) else {
             return;
         };
-        let for_clients = announcement(new.of_nodes());
+        let for_clients = encode_announcement(new.node_revocations());
         tracing::info!(
             target: audit::TARGET,
             node = self.config.name,
@@ -195,7 +196,7 @@ impl Driver {
             .collect();
         for (id, is_revoked) in links {
             if is_revoked {
-                // This also discards the frames that have already arrived.
+                // Removing the connection also discards the frames that have already arrived on it.
                 self.remove_connection(id, &"certificate was revoked");
             } else if !self.connections.is_client(id) {
                 let _ = self.send_frame(id, for_nodes.clone());
@@ -205,7 +206,8 @@ impl Driver {
         }
     }
 
-    /// Starts a save if one is due. It runs on another thread, because the disk may hang.
+    /// Starts saving the revocation list if it has changed. The save runs on another thread,
+    /// because the disk may hang.
     pub(super) fn start_saving_revocations(&mut self) {
         let state = &mut self.revocation;
         if state.needs_save && state.save_task.is_empty() {
@@ -219,7 +221,8 @@ impl Driver {
         }
     }
 
-    /// Responds to the waiting requests, unless they need the next save.
+    /// Responds to the revoke requests that are waiting for a save, unless the list has changed
+    /// meanwhile and needs another save.
     pub(super) fn on_revocations_saved(&mut self, result: &Result<(), String>) {
         if let (Err(error), false) = (result, self.revocation.has_save_failed) {
             tracing::warn!(node = self.config.name, "{error}; retrying");
@@ -251,7 +254,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Handles an operator's request. The confirmation waits until the list is on disk.
+    /// Handles an operator's revoke request. The confirmation waits until the revocation list is on
+    /// disk.
     pub(super) fn on_revoke(&mut self, response_to: Responder, revoked: &Revocations) {
         let known = self.config.endpoint.revocations();
         let new = revoked.without(&known);
@@ -276,7 +280,7 @@ impl Driver {
         self.respond_now(response_to, Response::Revocations(Box::new(all)));
     }
 
-    /// Responds to a request without the core.
+    /// Responds to a request directly, without passing it to the sans-I/O node.
     pub(super) fn respond_now(&mut self, response_to: Responder, response: Response) {
         let caller = self.add_uncounted_request(response_to);
         self.outputs.push(Output::Response(caller, response));
@@ -309,9 +313,9 @@ impl Driver {
             .filter(|past| past.version <= current_version)
         {
             for node in past.dead {
-                dead.revoke_node(node, Revocations::generation_at(past.version));
+                dead.revoke_node(node, Revocations::first_generation_for_layout(past.version));
             }
-            let next = Revocations::generation_at(past.version + 1);
+            let next = Revocations::first_generation_for_layout(past.version + 1);
             for spec in past.nodes {
                 self.revocation.past_members.insert(spec.id, (spec, next));
             }

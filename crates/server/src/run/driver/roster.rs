@@ -92,12 +92,13 @@ impl Driver {
         self.node.layouts().node(node).is_some()
     }
 
-    /// The version of the core's latest layout.
+    /// The version of the sans-I/O node's latest layout.
     pub(super) fn layout_version(&self) -> u64 {
         self.node.layouts().newest().version()
     }
 
-    /// Describes the pending startup step, excluding those that the core tracks.
+    /// Describes what startup is still waiting for, apart from the conditions that the sans-I/O
+    /// node tracks.
     fn pending_startup_step(&self) -> Option<String> {
         if self.config.frontends.access.requires_token && !self.config.access.is_loaded() {
             return Some("loading client credentials".to_owned());
@@ -116,8 +117,8 @@ impl Driver {
         (!missing.is_empty()).then(|| format!("connecting to {}", missing.join(", ")))
     }
 
-    /// Updates the readiness that the core and the gateway report. Once a node has been connected
-    /// with all others, losing one of them does not make it unready.
+    /// Updates the readiness that the sans-I/O node and the gateway report. Once a node has been
+    /// connected with all others, losing one of them does not make it unready.
     pub(super) fn update_readiness(&mut self) {
         self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
         let departed = self.decommission.not_ready_reason();

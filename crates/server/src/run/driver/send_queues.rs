@@ -17,7 +17,7 @@ const BACKGROUND_BYTES_MAX: usize = 128 << 20;
 /// Urgent frames may exceed their limit for this long, because healthy peers need time for a burst.
 const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The result of the last check.
+/// The state of the peer send queues as of the last check of their limits.
 #[derive(Default)]
 pub(super) struct SendQueueStats {
     /// The bytes queued since the last check.
@@ -46,7 +46,7 @@ fn queues_to_drop<T>(mut queues: Vec<(T, usize)>, limit: usize) -> Vec<T> {
 }
 
 impl Driver {
-    /// Counts a frame that was queued.
+    /// Counts the bytes of a queued frame towards the next check of the send queue limits.
     pub(super) fn note_queued(&mut self, bytes: usize) {
         self.metrics.work.quic_sent_bytes.inc_by(bytes as u64);
         self.send_queues.unchecked += bytes;

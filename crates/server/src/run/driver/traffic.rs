@@ -14,7 +14,7 @@ use crate::run::event::{ConnectionId, Direction};
 /// bursty traffic.
 const LAST_SECOND_WEIGHT: f64 = 0.25;
 
-/// The results of the last measurement.
+/// The state of the peer connections at the last traffic measurement.
 #[derive(Debug, Default)]
 pub(super) struct TrafficMeter {
     measured_at: Option<Instant>,
@@ -55,7 +55,7 @@ impl Driver {
                 ..PeerLink::default()
             });
             peer.round_trip = peer.round_trip.min(round_trip);
-            let queued = link.sender.unsent() + link.sender.queued_with(Priority::Lowest);
+            let queued = link.sender.unsent() + link.sender.queued_with_priority(Priority::Lowest);
             peer.queued_bytes += queued as u64;
             peer.has_dropped |= self.traffic.overflowed.contains(id);
         }

@@ -1,7 +1,8 @@
 //! Cross-timestamping of the wall clock and the monotonic clock.
 //!
-//! The core derives the timestamps of writes from the offset between these clocks. Any delay
-//! between the two readings becomes clock skew, so that an earlier write can win over a later one.
+//! The sans-I/O node derives the timestamps of writes from the offset between these clocks. Any
+//! delay between the two readings becomes clock skew, so that an earlier write can win over a later
+//! one.
 
 use std::time::Duration;
 
@@ -11,8 +12,10 @@ use quorate_node::Time;
 /// is used.
 const READINGS: usize = 3;
 
-/// Returns a monotonic time, and the wall clock at this time in milliseconds since the Unix epoch.
-/// Rounding makes the core's clock up to 2 ms slow. The wall clock is 0 if it is unknown.
+/// Reads both clocks, and returns the monotonic time and the matching wall-clock time.
+///
+/// The wall-clock time is in milliseconds since the Unix epoch, or 0 if it is unknown. Because it
+/// is rounded down, the write timestamps derived from it may lag by up to 2 ms.
 pub(super) fn read(
     monotonic: impl Fn() -> Time,
     wall: impl Fn() -> Option<Duration>,

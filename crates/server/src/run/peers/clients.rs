@@ -33,7 +33,8 @@ const REJECTION_COST_MAX: usize = 320;
 /// admitted because the table may be stale, and so that the client can learn the reason.
 const UNVERIFIED_CONNECTIONS: usize = 32;
 
-/// See [`RequestLimits::administrative`].
+/// The number of administrative requests allowed beyond the limit on pending requests. See
+/// [`RequestLimits::administrative`].
 const ADMINISTRATIVE_REQUESTS: usize = 256;
 
 /// A response must leave this multiple of its size free in the pool, up to [`SPARE_BYTES_MAX`], so
@@ -73,8 +74,8 @@ impl RequestLimits {
         let largest = request_bytes_max(limits.value_bytes_max).max(bytes_min);
         RequestLimits {
             rates: Quotas::new(limits),
-            pending: limits.shares("concurrent requests", bytes, largest),
-            administrative: limits.shares("concurrent requests", ADMINISTRATIVE_REQUESTS, 1),
+            pending: limits.new_pool("concurrent requests", bytes, largest),
+            administrative: limits.new_pool("concurrent requests", ADMINISTRATIVE_REQUESTS, 1),
             bytes_min,
         }
     }
@@ -87,11 +88,13 @@ pub(crate) struct ClientLimits {
     windows: Arc<ResourcePool>,
     requests: Arc<ResourcePool>,
     responses: Arc<ResourcePool>,
-    /// See [`QUEUED_BYTES_MAX`].
+    /// Each credential's remaining room in the driver's event queue. See [`QUEUED_BYTES_MAX`].
     queues: HashMap<Arc<str>, Weak<Semaphore>>,
-    /// See [`OPERATOR_CONNECTIONS`]. Dropping an entry closes its connection.
+    /// The extra operator connections (see [`OPERATOR_CONNECTIONS`]). Dropping an entry closes its
+    /// connection.
     operators: VecDeque<oneshot::Sender<()>>,
-    /// See [`UNVERIFIED_CONNECTIONS`].
+    /// The slots for connections whose certificates the access table rejects. See
+    /// [`UNVERIFIED_CONNECTIONS`].
     unverified: Arc<Semaphore>,
 }
 
@@ -107,10 +110,10 @@ impl ClientLimits {
         let requests = sizes.quic_buffers.max(limits.body_bytes_max);
         let responses = sizes.quic_buffers.max(limits.response_bytes_max);
         ClientLimits {
-            connections: limits.shares("connections", connections, 1),
-            windows: limits.shares("receive windows", sizes.quic_windows, 0),
-            requests: limits.shares("request memory", requests, request_max),
-            responses: limits.shares("response memory", responses, response_max),
+            connections: limits.new_pool("connections", connections, 1),
+            windows: limits.new_pool("receive windows", sizes.quic_windows, 0),
+            requests: limits.new_pool("request memory", requests, request_max),
+            responses: limits.new_pool("response memory", responses, response_max),
             queues: HashMap::new(),
             operators: VecDeque::new(),
             unverified: Arc::new(Semaphore::new(UNVERIFIED_CONNECTIONS)),
@@ -134,7 +137,7 @@ impl ClientLimits {
             }
         }
         let name = Arc::<str>::from(name);
-        let mut slot = self.connections.share_for(&name);
+        let mut slot = self.connections.permit_for_credential(&name);
         let mut evicted = None;
         if !slot.grow(1) {
             if !has_all_roles(&name) {
@@ -148,8 +151,8 @@ impl ClientLimits {
             evicted = Some(closed);
         }
         let memory = Arc::new(ConnectionMemory {
-            received: BufferAccount::new(self.requests.share_for(&name)),
-            sent: BufferAccount::new(self.responses.share_for(&name)),
+            received: BufferAccount::new(self.requests.permit_for_credential(&name)),
+            sent: BufferAccount::new(self.responses.permit_for_credential(&name)),
             response_max: self.responses.credential_max() - 2 * SPARE_BYTES_MAX,
             name: Arc::clone(&name),
             access: access.clone(),
@@ -195,9 +198,10 @@ struct BufferAccount {
     /// The part of the used memory that is reserved for responses that do not exist yet, and so is
     /// not waiting on the client.
     reserved_bytes: usize,
-    /// The amount reserved at the last transfer rate check, minus later releases.
+    /// The buffered bytes that were already waiting at the last transfer rate check, and have not
+    /// been released since.
     old_bytes: usize,
-    /// The total bytes transferred as of that check.
+    /// The total bytes transferred as of the last transfer rate check.
     transferred: u64,
 }
 
@@ -358,7 +362,7 @@ impl ClientConnection {
             std::future::pending::<()>().await;
         };
         let frames = async {
-            let mut window = self.windows.share_for(&self.memory.name);
+            let mut window = self.windows.permit_for_credential(&self.memory.name);
             let mut received = 0;
             while let Some(frames) = receiver.recv().await {
                 if window.amount() == 0 {
@@ -438,9 +442,9 @@ mod tests {
     #[test]
     fn a_stalled_connection_leaves_room_for_the_others_of_its_credential() {
         const POOL: usize = 16 << 20;
-        let shares = Limits::default().shares("bytes", POOL, 0);
+        let shares = Limits::default().new_pool("bytes", POOL, 0);
         let [mut stalled, mut second, mut third] = [(); 3].map(|()| {
-            let account = BufferAccount::new(shares.share_for(&Arc::from("a")));
+            let account = BufferAccount::new(shares.permit_for_credential(&Arc::from("a")));
             account.into_inner().unwrap()
         });
         let fill = |account: &mut BufferAccount, bytes: usize| {
@@ -459,8 +463,8 @@ mod tests {
 
     #[test]
     fn only_frames_that_wait_a_whole_window_need_the_minimum_rate() {
-        let shares = Limits::default().shares("bytes", 10_000, 0);
-        let mut account = BufferAccount::new(shares.share_for(&Arc::from("a")))
+        let shares = Limits::default().new_pool("bytes", 10_000, 0);
+        let mut account = BufferAccount::new(shares.permit_for_credential(&Arc::from("a")))
             .into_inner()
             .unwrap();
         assert!(account.share.grow(10));

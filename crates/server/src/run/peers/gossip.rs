@@ -1,10 +1,10 @@
 //! Runs gossip among all nodes of the cluster, to discover nodes and their addresses.
 //! Packets travel as datagrams on the existing connections between nodes.
 //!
-//! A connection shows the state of the peer more reliably than gossip, so the core learns only from
-//! connections which nodes are up or down. A suspicion only starts a probe. Gossip covers nodes
-//! without a connection to this one: nodes whose address changed, and nodes that are in no layout.
-//! Like the driver, this module contains no decisions; `quorate-gossip` makes them.
+//! A connection shows the state of the peer more reliably than gossip, so the sans-I/O node learns
+//! only from connections which nodes are up or down. A suspicion only starts a probe. Gossip covers
+//! nodes without a connection to this one: nodes whose address changed, and nodes that are in no
+//! layout. Like the driver, this module contains no decisions; `quorate-gossip` makes them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ use crate::run::event::{ConnectionId, Event, EventSender};
 /// ones are useful.
 const PACKETS_WAITING_MAX: usize = 256;
 
-/// How often the seeds are dialled while this node has no connection.
+/// How often the seed nodes are dialled while this node has no connection.
 const SEED_INTERVAL_ALONE: Duration = Duration::from_secs(1);
-/// How often the seeds are dialled otherwise. Without it, two parts of a cluster would never find
-/// each other if all their nodes changed addresses.
+/// How often the seed nodes are dialled while this node has connections. Without these dials, two
+/// parts of a cluster would never find each other if all their nodes changed addresses.
 const SEED_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a connection to a seed is kept. In this time the node learns the addresses of the seed
 /// and of all other nodes, and dials them.
@@ -70,7 +70,7 @@ impl GossipTransport {
 
     /// Carries gossip over a connection until the future is dropped. Only nodes take part;
     /// datagrams from clients are ignored.
-    pub(crate) async fn carry(
+    pub(crate) async fn exchange_gossip(
         &self,
         id: ConnectionId,
         sender: &Sender,
@@ -97,7 +97,7 @@ impl GossipTransport {
     }
 
     /// The address from which a node is connected, if it is.
-    pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+    pub(crate) fn connected_address(&self, node: NodeId) -> Option<SocketAddr> {
         let routes = self.routes.borrow();
         let (_, latest) = routes.get(&node)?.last()?;
         Some(latest.remote_address())
@@ -128,8 +128,8 @@ pub(crate) struct LocalGossipState {
 /// The state and channels of the gossip task.
 pub(crate) struct GossipTask {
     pub(crate) core: Gossip,
-    /// Whether the configuration sets this node's address. It then overrides the address in the
-    /// layout.
+    /// Whether the configuration sets this node's advertised address, which then overrides the
+    /// address in the layout.
     pub(crate) is_advertised: bool,
     pub(crate) transport: GossipTransport,
     pub(crate) events: EventSender,
@@ -269,7 +269,8 @@ async fn exchange_with_seed(
             return Ok(());
         }
         let (sender, receiver) = connection.split();
-        let gossip = transport.carry(events.next_connection_id(), &sender, receiver.datagrams());
+        let gossip =
+            transport.exchange_gossip(events.next_connection_id(), &sender, receiver.datagrams());
         let _ = tokio::time::timeout(SEED_CONNECTION_TIME, async {
             tokio::select! {
                 () = gossip => {}

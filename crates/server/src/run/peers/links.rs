@@ -48,7 +48,7 @@ pub(crate) struct ReconnectPolicy {
     /// A signal per peer, raised when that peer dials this node. The peer is then known to be up,
     /// so it can be redialled immediately.
     running: Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>,
-    /// See [`RETRIES_MAX`].
+    /// The permits that limit concurrent dial retries to [`RETRIES_MAX`].
     permits: Arc<Semaphore>,
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct LayoutAddresses {
 }
 
 impl LayoutAddresses {
-    fn address_of(&self, node: NodeId) -> Option<String> {
+    fn layout_address(&self, node: NodeId) -> Option<String> {
         if node == self.me {
             return self.own.borrow().quic.clone();
         }
@@ -219,9 +219,10 @@ async fn maintain_connection(
         let jitter = rand::rng().random_range(0.5..=1.0);
         let pause = async {
             tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(jitter)).await;
-            // A peer that is probably up does not queue behind the dead ones.
+            // A peer that is probably up needs no retry permit, so it does not queue behind dead
+            // peers.
             let is_recent = was_connected && disconnected_since.elapsed() < RECENT_LOSS;
-            if is_recent || transport.address_of(peer.id).is_some() {
+            if is_recent || transport.connected_address(peer.id).is_some() {
                 None
             } else {
                 redials.permits.acquire().await.ok()
@@ -234,8 +235,8 @@ async fn maintain_connection(
     }
 }
 
-/// Waits until the peer dials this node. The start of this node's own dial is ignored, because
-/// simultaneous dials usually both succeed within that time.
+/// Waits until the peer dials this node. Inbound dials shortly after this node began its own dial
+/// are ignored, because simultaneous dials usually both succeed within that time.
 async fn wait_for_inbound_dial(redial: &Notify) {
     tokio::time::sleep(BACKOFF.min * 2).await;
     redial.notified().await;
@@ -262,15 +263,17 @@ async fn dial(
     addresses: &LayoutAddresses,
     transport: &GossipTransport,
 ) -> Result<Connection, ConnectError> {
-    let address_of = |node| addresses.address_of(NodeId(node));
+    let address_of = |node| addresses.layout_address(NodeId(node));
     let mut found = endpoint.find(peer.id.0, &peer.quic, address_of).await;
     if let (Err(_), Some(address)) = (
         &found,
-        addresses.address_of(peer.id).filter(|a| *a != peer.quic),
+        addresses
+            .layout_address(peer.id)
+            .filter(|a| *a != peer.quic),
     ) {
         found = endpoint.find(peer.id.0, &address, address_of).await;
     }
-    let (failure, seen) = match (found, transport.address_of(peer.id)) {
+    let (failure, seen) = match (found, transport.connected_address(peer.id)) {
         (Err(failure), Some(seen)) => (failure, seen),
         (found, _) => return Ok(found?),
     };
@@ -300,8 +303,8 @@ async fn dial(
 /// The task that reads one accepted connection to its end.
 pub(crate) type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Accepts connections until the endpoint is closed. Their readers are sent to another task,
-/// because they outlive this one.
+/// Accepts connections until the endpoint is closed. Each connection's reader is sent to another
+/// task, because the readers must outlive this task.
 pub(crate) async fn accept(
     mut acceptor: Acceptor,
     events: EventSender,
@@ -354,7 +357,7 @@ async fn read(
     sender: Sender,
     mut receiver: Receiver,
 ) {
-    let gossip = transport.carry(id, &sender, receiver.datagrams());
+    let gossip = transport.exchange_gossip(id, &sender, receiver.datagrams());
     let frames = async {
         while let Some(frames) = receiver.recv().await {
             if !events.push_frames(id, frames).await {

@@ -3,7 +3,7 @@
 //! - Only one node at a time loses data. The next loss waits until it has recovered or left.
 //! - All other nodes are running at that moment, but may be partitioned or crash right afterwards.
 //! - The node has no hints, and is not the only replica of a partition in any live layout.
-//! - Only wipes hit several nodes in one seed, because deleted values could otherwise reappear.
+//! - Only wipes hit several nodes in one run, because deleted values could otherwise reappear.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,7 +29,7 @@ const FIRST_LOSS_US: Range<u64> = 2_000_000..20_000_000;
 /// The duration of each stage of a [`LayoutRace`], in microseconds.
 const STAGE_US: u64 = 1_500_000;
 
-/// The disk faults of a seed.
+/// The kind of disk fault that a run injects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Intact,
@@ -63,7 +63,7 @@ enum Stage {
 
 impl LayoutRace {
     fn begin(world: &mut World, base: &Layout, voter: usize) -> Self {
-        let mut first = members_of(base);
+        let mut first = layout_members(base);
         first.retain(|i| *i != voter);
         let second = first.split_off(first.len().div_ceil(2));
         let race = LayoutRace {
@@ -74,11 +74,12 @@ impl LayoutRace {
             stage_ends_at: world.now + STAGE_US,
         };
         race.split(world, false);
-        race.apply_at(world, race.sides[0][0]);
+        race.propose_through_node(world, race.sides[0][0]);
         race
     }
 
-    /// Cuts off the second side, with or without the voter.
+    /// Partitions the second side's nodes from the rest. `with_voter` puts the voting node on that
+    /// side.
     fn split(&self, world: &mut World, with_voter: bool) {
         let is_cut_off = |i: usize| self.sides[1].contains(&i) || (with_voter && i == self.voter);
         world.network.heal();
@@ -86,7 +87,7 @@ impl LayoutRace {
         world.network.split(&side);
     }
 
-    fn apply_at(&self, world: &mut World, node: usize) {
+    fn propose_through_node(&self, world: &mut World, node: usize) {
         let apply = reweight(&self.base, node);
         world.send_own_request(0, node, Request::Apply(Box::new(apply)));
     }
@@ -162,12 +163,13 @@ impl DiskFaults {
         self.recovering
     }
 
-    /// Whether a node has not recovered yet, or a race has split the network.
+    /// Whether a node is still recovering from data loss, or a [`LayoutRace`] has split the
+    /// network.
     pub(super) fn is_busy(&self) -> bool {
         self.recovering.is_some() || self.race.is_some()
     }
 
-    /// Returns the layout version for which a race is in progress, if any.
+    /// Returns the layout version for which a [`LayoutRace`] is in progress, if any.
     pub(super) fn contested_version(&self) -> Option<u64> {
         self.race.as_ref().map(|race| race.base.version() + 1)
     }
@@ -183,7 +185,7 @@ impl DiskFaults {
             && !is_sole_replica(world, i)
     }
 
-    fn stop_with_loss(&mut self, world: &mut World, i: usize) {
+    fn crash_and_record_loss(&mut self, world: &mut World, i: usize) {
         world.crash(i, true);
         world.fault_log.record_loss(world.now, i);
         self.recovering = Some(i);
@@ -191,7 +193,7 @@ impl DiskFaults {
 
     /// Stops a node permanently.
     pub(super) fn lose_node(&mut self, world: &mut World, i: usize) {
-        self.stop_with_loss(world, i);
+        self.crash_and_record_loss(world, i);
         world.cluster.gone.insert(i);
         world.count("declared dead");
     }
@@ -205,7 +207,7 @@ impl DiskFaults {
         if world.cluster.first_layout.node(NodeId(i as u64)).is_some() {
             world.count("disk of a founder lost");
         }
-        self.stop_with_loss(world, i);
+        self.crash_and_record_loss(world, i);
         let host = &mut world.cluster.hosts[i];
         let copy = self.copies.remove(&i);
         let name = if copy.is_some() {
@@ -213,7 +215,7 @@ impl DiskFaults {
         } else {
             "empty disk"
         };
-        // The driver reports no loss for a wiped directory.
+        // A real server reports no data loss cause to a node that starts on a wiped directory.
         host.loss = copy.is_some().then_some(DataLossCause::Restored);
         host.is_replaced = true;
         host.disk = copy.unwrap_or_default();
@@ -227,7 +229,7 @@ impl DiskFaults {
     }
 
     fn lose_unsynced_data(&mut self, world: &mut World, i: usize, down_us: u64) {
-        self.stop_with_loss(world, i);
+        self.crash_and_record_loss(world, i);
         world.cluster.hosts[i].loss = Some(DataLossCause::Unsynced);
         world.schedule(down_us, Event::Start(i));
         world.count("unsynced data lost");
@@ -266,7 +268,7 @@ impl DiskFaults {
                 Stage::Restart
             }
             Stage::Restart => {
-                race.apply_at(world, race.sides[1][0]);
+                race.propose_through_node(world, race.sides[1][0]);
                 world.count("rival layout after a loss");
                 Stage::SecondVote
             }
@@ -277,7 +279,7 @@ impl DiskFaults {
     }
 
     /// Checks whether the last victim has recovered, and injects the next disk fault if it is due.
-    pub(super) fn step(&mut self, world: &mut World, newest: &Layout) {
+    pub(super) fn advance(&mut self, world: &mut World, newest: &Layout) {
         self.recovering.take_if(|i| {
             let has_left =
                 world.cluster.all_installed_are_running() && !world.cluster.is_in_a_live_layout(*i);
@@ -300,8 +302,9 @@ impl DiskFaults {
         // The victim may be joining or leaving.
         let layouts = world.cluster.layouts();
         let layout = layouts.choose(&mut self.rng).expect("there is a layout");
-        let members = members_of(layout);
-        // Founders are the riskiest victims, because layout 1 assigns them replicas.
+        let members = layout_members(layout);
+        // Founding nodes are the riskiest victims, because the initial layout assigns them
+        // replicas.
         let is_founder = |i: &usize| world.cluster.first_layout.node(NodeId(*i as u64)).is_some();
         let weight = |i: &usize| if is_founder(i) { 4 } else { 1 };
         let victim = members.choose_weighted(&mut self.rng, weight);
@@ -328,7 +331,7 @@ impl DiskFaults {
     /// Begins a [`LayoutRace`] for the next layout, if possible. Returns whether a race is in
     /// progress.
     pub(super) fn begin_race(&mut self, world: &mut World, newest: &Layout) -> bool {
-        let members = members_of(newest);
+        let members = layout_members(newest);
         let voter = *members.choose(&mut self.rng).expect("a layout has nodes");
         if self.mode == Mode::Wiped && members.len() >= 3 && self.may_lose_data(world, voter) {
             self.race = Some(LayoutRace::begin(world, newest, voter));

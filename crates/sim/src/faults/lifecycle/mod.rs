@@ -6,7 +6,7 @@
 //!
 //! - After the faults, the operator's last change is chosen and completes.
 //! - Before the faults, no planned change makes a linearizable bucket unavailable.
-//! - If a seed ends with the permanent loss of several nodes, a forced change restores service.
+//! - If a run ends with the permanent loss of several nodes, a forced change restores service.
 
 mod disks;
 mod plans;
@@ -46,10 +46,11 @@ const POLL_US: u64 = 100_000;
 const CHANGE_GAP_US_MAX: u64 = 700_000;
 /// How long the operator pauses a layout change, in microseconds. Long enough to reveal an outage.
 const PAUSE_US: u64 = 5_000_000;
-/// The earliest time of a disaster, in microseconds after the operator's start.
+/// The earliest time at which several nodes are permanently lost, in microseconds after the
+/// operator's start.
 const DISASTER_US_MIN: u64 = 20_000_000;
 
-/// Draws the number of founders. All other nodes are spares.
+/// Draws the number of founding nodes. All other nodes are spares, which may join later.
 pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     let founders = stream(seed, 71).random_range(profile.nodes.0..=profile.nodes.1);
     Profile {
@@ -69,7 +70,7 @@ pub(crate) fn founder_id(seed: u64, profile: &Profile, position: usize) -> usize
     }
 }
 
-fn members_of(layout: &Layout) -> Vec<usize> {
+fn layout_members(layout: &Layout) -> Vec<usize> {
     layout
         .nodes()
         .iter()
@@ -94,10 +95,11 @@ pub(crate) struct LifecycleOperator {
     /// The latest layout that any node has used.
     newest: Layout,
     pending: Option<PendingChange>,
-    /// The latest version whose proposal was sent and then abandoned. It may still be chosen.
+    /// The latest layout version whose proposal was sent and then abandoned. Paxos may still choose
+    /// it.
     abandoned_version: u64,
     next_caller: u64,
-    /// The seed's fault model, until it takes effect.
+    /// The run's fault model, which is held back until the faults begin.
     faults: Option<FaultModel>,
     /// When the operator began. `None` while it waits for the first buckets.
     began_at: Option<u64>,
@@ -129,7 +131,10 @@ impl LifecycleOperator {
     }
 
     fn note_newest_layout(&mut self, world: &mut World) {
-        let layouts = world.cluster.running().map(|node| node.layouts().newest());
+        let layouts = world
+            .cluster
+            .running_nodes()
+            .map(|node| node.layouts().newest());
         let newest = layouts.max_by_key(|layout| layout.version());
         match newest {
             Some(newest) if newest.version() > self.newest.version() => {
@@ -143,7 +148,10 @@ impl LifecycleOperator {
                     && world.cluster.all_installed_are_running() =>
             {
                 self.newest = newest.clone();
-                self.propose(world.now, plans::reweight(newest, members_of(newest)[0]));
+                self.propose(
+                    world.now,
+                    plans::reweight(newest, layout_members(newest)[0]),
+                );
                 world.count("chosen layout forgotten");
             }
             _ => {}
@@ -166,7 +174,7 @@ impl LifecycleOperator {
         let Some(pending) = self.pending.as_mut().filter(|p| p.send_at <= world.now) else {
             return;
         };
-        let mut members = members_of(&self.newest);
+        let mut members = layout_members(&self.newest);
         members.retain(|i| world.cluster.running_epoch(*i).is_some());
         if let Some(coordinator) = members.choose(&mut self.rng) {
             self.next_caller += 1;
@@ -186,7 +194,7 @@ impl LifecycleOperator {
     fn change_layout(&mut self, world: &mut World) {
         let in_progress = world
             .cluster
-            .running()
+            .running_nodes()
             .map(|node| node.layouts().changes.len())
             .max()
             .unwrap_or(0);
@@ -213,7 +221,7 @@ impl LifecycleOperator {
         let send_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
         if self.rng.random_bool(if doubles { 0.5 } else { 0.1 }) {
             self.resume_at = send_at + PAUSE_US;
-            set_throttle(world, members_of(&self.newest)[0], Some(0));
+            set_throttle(world, layout_members(&self.newest)[0], Some(0));
         }
         self.propose(send_at, apply);
     }
@@ -233,7 +241,7 @@ impl LifecycleOperator {
 
     /// Stops the nodes that have left the cluster and delivered their hints.
     fn stop_removed_nodes(&self, world: &mut World) {
-        for i in world.cluster.installed() {
+        for i in world.cluster.installed_nodes() {
             let node = world.cluster.hosts[i].node.as_ref();
             if self.planner.has_been_member(i)
                 && !world.cluster.is_in_a_live_layout(i)
@@ -253,14 +261,14 @@ impl LifecycleOperator {
         }
     }
 
-    fn step(&mut self, world: &mut World, elapsed_us: u64) {
+    fn advance(&mut self, world: &mut World, elapsed_us: u64) {
         if let Some(faults) = self.faults.take_if(|_| elapsed_us >= self.calm_us) {
             world.faults = faults;
             schedule_fault(world);
         }
         self.stop_removed_nodes(world);
         self.resume_change(world);
-        self.disks.step(world, &self.newest);
+        self.disks.advance(world, &self.newest);
         let is_corrupt = world.scope.may_corrupt() && !world.fault_log.lost_disks.is_empty();
         if self.faults.is_none() || self.disks.is_busy() || is_corrupt {
             world.fault_log.calm_from = world.now + CALM_AFTER_US;
@@ -288,7 +296,7 @@ impl LifecycleOperator {
         let is_impossible = matches!(
             &reply.response,
             Response::Rejected(rejection)
-                if rejection.is_impossible() || matches!(rejection, Rejection::NotFound(_))
+                if rejection.is_invalid_argument() || matches!(rejection, Rejection::NotFound(_))
         );
         pending.send_at = world.now + 2 * POLL_US;
         pending.last_response = Some(reply.response.clone());
@@ -297,7 +305,8 @@ impl LifecycleOperator {
             self.pending = None;
             world.count("change rejected");
         } else if is_impossible {
-            // A bucket was created since the change was planned. It has no data yet.
+            // A bucket was created after the change was planned. That bucket has no data yet, so
+            // accept its loss.
             pending.apply.accept_loss = true;
         }
     }
@@ -340,7 +349,7 @@ impl Fault for LifecycleOperator {
         self.note_newest_layout(world);
         if !world.healing && !world.actors.needs(ActorRequirement::TimeToCreate) {
             let began_at = *self.began_at.get_or_insert(world.now);
-            self.step(world, world.now - began_at);
+            self.advance(world, world.now - began_at);
         }
         self.send_pending(world);
         if !world.healing || self.pending.is_some() {
@@ -361,14 +370,14 @@ impl Fault for LifecycleOperator {
     }
 }
 
-/// Sets the limits of a seed, and removes the nodes that are not enrolled yet.
+/// Sets the node limits for a `lifecycle` run, and removes the nodes that are not enrolled yet.
 pub(crate) fn prepare_lifecycle(world: &mut World, seed: u64) {
     match DiskFaults::new(seed).mode() {
         Mode::Corrupted => world.scope.kinds.push(FaultKind::Corruption),
         Mode::Unsynced => world.faults.os_durability = true,
         _ => {}
     }
-    let founders = members_of(&world.cluster.first_layout);
+    let founders = layout_members(&world.cluster.first_layout);
     world.cluster.gone = (0..NODES_MAX).filter(|i| !founders.contains(i)).collect();
     // A keyspace may have a single replica.
     world.cluster.n = 1;

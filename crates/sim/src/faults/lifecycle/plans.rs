@@ -7,14 +7,14 @@ use quorate_ring::{NodeSpec, Partition, Replication, ReplicationChange};
 
 use super::*;
 use crate::faults::disaster::destroy_nodes;
-use crate::topology::{node_spec, region_of};
+use crate::topology::{node_region, node_spec};
 
 /// The maximum number of nodes in a layout.
 const MEMBERS_MAX: usize = 7;
 /// The minimum cluster size at which a majority can outvote a wrong clock or declare a node dead.
 const MAJORITY_MEMBERS_MIN: usize = 3;
 
-/// The kinds of planned changes.
+/// The kinds of planned layout changes.
 #[derive(Clone, Copy)]
 enum Step {
     Join,
@@ -76,7 +76,8 @@ fn enroll(world: &mut World, apply: &ApplyLayoutRequest) {
     }
 }
 
-/// Whether a change leaves replicas for every keyspace, and enough nodes for the seed's faults.
+/// Whether a layout change leaves replicas for every keyspace, and enough nodes to survive the
+/// run's faults.
 fn is_feasible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bool {
     let Ok(next) = newest.next_altered(apply.nodes.clone(), &apply.alterations) else {
         return false;
@@ -101,12 +102,12 @@ impl Planner {
     pub(super) fn new(seed: u64, first: &Layout) -> Self {
         Planner {
             rng: stream(seed, 73),
-            used: members_of(first).into_iter().collect(),
+            used: layout_members(first).into_iter().collect(),
         }
     }
 
     pub(super) fn note_chosen(&mut self, layout: &Layout) {
-        self.used.extend(members_of(layout));
+        self.used.extend(layout_members(layout));
     }
 
     pub(super) fn has_been_member(&self, node: usize) -> bool {
@@ -123,7 +124,8 @@ impl Planner {
             .collect()
     }
 
-    /// Draws a change, and starts its new nodes. `None` if the drawn change is impossible.
+    /// Draws a layout change, and starts its new nodes. Returns `None` if the drawn change is
+    /// impossible.
     pub(super) fn draw(
         &mut self,
         world: &mut World,
@@ -173,7 +175,7 @@ impl Planner {
     /// them in the same change.
     fn add_regions(&mut self, world: &World, newest: &Layout, apply: &mut ApplyLayoutRequest) {
         let all = world.profile.regions;
-        let mut missing: Vec<_> = (0..all).map(|i| region_of(i, all)).collect();
+        let mut missing: Vec<_> = (0..all).map(|i| node_region(i, all)).collect();
         missing.retain(|region| newest.regions().all(|old| old != *region));
         missing.truncate(self.rng.random_range(1..all));
         let count = self.rng.random_range(1..=3);
@@ -221,7 +223,7 @@ impl Planner {
     /// Destroys a random subset of the members, provided that an intact one survives. A region that
     /// loses all its nodes gets a new one. Does nothing if the drawn disaster is infeasible.
     pub(super) fn draw_disaster(&mut self, world: &mut World, newest: &Layout, disks: &DiskFaults) {
-        let members = members_of(newest);
+        let members = layout_members(newest);
         let count = self.rng.random_range(1..=members.len());
         let lost: BTreeSet<_> = members
             .choose_multiple(&mut self.rng, count)

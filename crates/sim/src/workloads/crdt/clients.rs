@@ -88,7 +88,7 @@ impl CrdtWorkload {
             fragile: false,
             session: self.clients[client].session.as_ref().map(Session::number),
         };
-        let bucket = bucket_of(kind);
+        let bucket = bucket_name(kind);
         let mut options = self.options();
         if let (Effect::Read(_), Some(_)) = (&event.effect, event.session) {
             event.strict = false;
@@ -190,7 +190,8 @@ impl CrdtWorkload {
         }
     }
 
-    /// Returns the name and operation of a counter's next increment.
+    /// Returns a counter's next increment: the name by which the checker identifies it, and its
+    /// operation.
     fn next_increment(&mut self, kind: BucketKind, counter: &str) -> (String, Operation) {
         let slots = self.slots.entry(counter.to_owned()).or_default();
         let slot = *slots;
@@ -223,7 +224,7 @@ impl CrdtWorkload {
                 Some(response)
             }
             Some(Response::Rejected(Rejection::SessionNotSatisfied)) => {
-                session.was_rejected();
+                session.record_rejection();
                 response
             }
             response => response,

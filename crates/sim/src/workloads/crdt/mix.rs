@@ -30,7 +30,8 @@ impl CrdtMix {
         lost_responses: 0.0,
     };
 
-    /// Resets are rare enough for a total to collect several id chunks.
+    /// The mix of the `counters` profile. Resets are rare, so that a running total accumulates
+    /// several chunks of operation ids.
     pub(super) const COUNTERS: CrdtMix = CrdtMix {
         kinds: &[BucketKind::Counter, BucketKind::Map],
         map_fields: &[&["hits_counter"], &["in_map", "hits_counter"]],

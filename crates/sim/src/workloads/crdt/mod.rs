@@ -28,9 +28,9 @@ use crate::requests::{
     set_bucket,
 };
 use crate::sessions::Session;
-use crate::topology::{HOME, region_of};
+use crate::topology::{HOME, node_region};
 use crate::types::{
-    CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, check_history, flatten,
+    CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, check_history, collect_items,
     increment_amount,
 };
 use crate::world::World;
@@ -75,7 +75,7 @@ pub(crate) struct CrdtWorkload {
     quorum: Option<Quorum>,
     /// Whether each read quorum of primaries overlaps with each write quorum.
     quorums_overlap: bool,
-    /// Whether at most one node's clock jumps in this seed, so that the other nodes' timestamps are
+    /// Whether at most one node's clock jumps in this run, so that the other nodes' timestamps are
     /// correct.
     one_clock_jumps: bool,
     /// The buckets that have been created, by kind.
@@ -93,12 +93,12 @@ pub(crate) struct CrdtWorkload {
     done: Vec<CrdtEvent>,
 }
 
-pub(crate) fn bucket_of(kind: BucketKind) -> String {
+pub(crate) fn bucket_name(kind: BucketKind) -> String {
     format!("sim-{kind}")
 }
 
 impl Client {
-    /// Every second client has a session.
+    /// Creates a client. Every second client has a session.
     fn new(client: usize) -> Self {
         Client {
             session: (client % 2 == 1).then(|| Session::new(client << 16)),
@@ -121,7 +121,8 @@ impl CrdtWorkload {
         let clients = rng.random_range(3..=6);
         let operations = rng.random_range(profile.operations.0..=profile.operations.1);
         let (quorum, quorums_overlap) = if expires_operation_ids(profile) {
-            // The isolated node must accept increments, because they trigger pruning.
+            // The isolated node must accept increments, because they trigger the pruning of expired
+            // operation ids.
             (Some(Quorum::Count(1)), false)
         } else if rng.random_bool(0.5) {
             (Some(Quorum::Majority), true)
@@ -175,7 +176,7 @@ impl CrdtWorkload {
         if !self.created.contains(&kind) {
             let mut changes = properties_with_kind(kind);
             changes.regions = restricts_crdts(world).then(|| vec![HOME.to_owned()]);
-            self.submit(world, None, set_bucket(bucket_of(kind), changes));
+            self.submit(world, None, set_bucket(bucket_name(kind), changes));
             world.schedule(3_000_000, Event::Begin(CALLERS, operator));
         }
     }
@@ -197,8 +198,8 @@ impl CrdtWorkload {
         let is_retry = client
             .and_then(|client| self.clients[client].busy.as_ref())
             .is_some_and(|operation| operation.attempts > 1);
-        // Known limitation: the majority prunes the id of a first attempt, so a retry that only
-        // the isolated node has seen would count twice.
+        // Known limitation: the connected majority prunes the operation id of a first attempt, so a
+        // retry that only the isolated node has seen would count twice.
         let avoids_isolated = is_retry && expires_operation_ids(&world.profile);
         loop {
             let node = self.rng.random_range(0..world.cluster.hosts.len());
@@ -228,8 +229,8 @@ impl CrdtWorkload {
         self.pending_requests.insert(self.next_caller, pending);
     }
 
-    /// Reads each key from all replicas, and lists the keys of each bucket. Returns the names in
-    /// each object.
+    /// Reads each key from all replicas, and lists the keys of each bucket. Returns the items of
+    /// each CRDT object.
     fn read_all(&self, world: &mut World) -> BTreeMap<String, Names> {
         let mut at_rest = BTreeMap::new();
         let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -259,8 +260,8 @@ impl CrdtWorkload {
             // siblings.
             let mut found = BTreeMap::new();
             collect_contents(&key, response, &mut found);
-            let has_siblings =
-                bucket == bucket_of(BucketKind::Lww) && found.values().any(|names| names.len() > 1);
+            let has_siblings = bucket == bucket_name(BucketKind::Lww)
+                && found.values().any(|names| names.len() > 1);
             if world.fault_log.disaster.is_some() && has_siblings {
                 continue;
             }
@@ -334,13 +335,13 @@ fn collect_contents(
     response: Option<Response>,
     into: &mut BTreeMap<String, Names>,
 ) -> Option<Bytes> {
-    let Ok(KeyResponse::Found(content)) = response?.of_key() else {
+    let Ok(KeyResponse::Found(content)) = response?.into_key_response() else {
         return None;
     };
     match &content {
         KeyContent::Crdt(crdt) => {
             let value = Value::decode(&crdt.value).ok()?;
-            flatten(key, &value, into);
+            collect_items(key, &value, into);
         }
         KeyContent::Values { siblings, .. } => {
             let names = siblings
@@ -435,7 +436,7 @@ impl Workload for CrdtWorkload {
             .filter(|kind| self.created.contains(kind))
             .flat_map(|kind| {
                 let last = self.key_number.get(&kind).copied().unwrap_or(0);
-                (0..=last).map(move |i| (bucket_of(kind), format!("{kind}-{i}")))
+                (0..=last).map(move |i| (bucket_name(kind), format!("{kind}-{i}")))
             })
             .collect()
     }
@@ -475,11 +476,11 @@ fn expires_operation_ids(profile: &Profile) -> bool {
 
 /// Whether a node is allowed to store data of the CRDT buckets.
 pub(crate) fn may_hold_crdt(world: &World, node: usize) -> bool {
-    !restricts_crdts(world) || region_of(node, world.profile.regions) == HOME
+    !restricts_crdts(world) || node_region(node, world.profile.regions) == HOME
 }
 
-/// Whether the CRDT buckets are restricted to [`HOME`]. They are not in profiles with alterations,
-/// which would move them.
+/// Whether the CRDT buckets are restricted to the region [`HOME`]. Profiles with keyspace
+/// alterations do not restrict them, because an alteration could move them.
 pub(crate) fn restricts_crdts(world: &World) -> bool {
     world.profile.regions > 1 && !world.profile.alterations && !world.profile.counters
 }

@@ -39,8 +39,8 @@ pub(crate) struct LockWorkload {
     last_token: u64,
 }
 
-fn request(operation: LockOperation) -> Request {
-    let bucket = bucket_of(BucketKind::MultiValue);
+fn lock_request(operation: LockOperation) -> Request {
+    let bucket = bucket_name(BucketKind::MultiValue);
     Request::Write(Write::one(KeyWrite::new(
         bucket,
         KEY,
@@ -48,7 +48,7 @@ fn request(operation: LockOperation) -> Request {
     )))
 }
 
-fn acquire(id: String, waits: bool) -> LockOperation {
+fn acquire_operation(id: String, waits: bool) -> LockOperation {
     let client = LockClient {
         name: id.clone(),
         id,
@@ -59,10 +59,10 @@ fn acquire(id: String, waits: bool) -> LockOperation {
 
 impl LockWorkload {
     /// Creates the workload, and registers the lock's bucket with `others`, which creates it.
-    pub(crate) fn alongside(seed: u64, others: &mut LinearizableWorkload) -> Self {
+    pub(crate) fn with_shared_setup(seed: u64, others: &mut LinearizableWorkload) -> Self {
         others
             .missing
-            .insert(bucket_of(BucketKind::MultiValue), None);
+            .insert(bucket_name(BucketKind::MultiValue), None);
         LockWorkload {
             rng: stream(seed, 54),
             clients: Default::default(),
@@ -77,7 +77,7 @@ impl LockWorkload {
         let id = format!("{number}-{}", client.turn);
         let last = match client.holds_until {
             _ if self.rng.random_bool(0.05) => None,
-            None => return Some(acquire(id, number > 0)),
+            None => return Some(acquire_operation(id, number > 0)),
             Some(until) if until <= now => None,
             Some(_) if self.rng.random_bool(0.8) => return Some(LockOperation::Renew(id)),
             Some(_) => Some(LockOperation::Release(id)),
@@ -142,7 +142,7 @@ impl Workload for LockWorkload {
         let node = *world.client_nodes().choose(&mut self.rng).expect("a node");
         let caller = self.next_caller;
         let header = header_with_timeout(LEASE_MS);
-        world.call(node, LEASE_US, caller, header, request(operation));
+        world.call(node, LEASE_US, caller, header, lock_request(operation));
     }
 
     fn on_response(
@@ -167,7 +167,8 @@ impl Workload for LockWorkload {
                 if matches!(outcome, LockOutcome::Acquired { .. }) {
                     world.count("lock acquired");
                 }
-                // Nodes reject a shorter lease, so the mutant's clients rely on a longer one.
+                // The `ShortenLeases` mutant cannot shorten the lease, because nodes reject a
+                // shorter one. Its clients rely on the lease for longer instead.
                 let lease_us = match world.profile.mutant {
                     Some(Mutant::ShortenLeases) => 2 * LEASE_US,
                     _ => LEASE_US,
@@ -188,16 +189,16 @@ impl Workload for LockWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        vec![(bucket_of(BucketKind::MultiValue), KEY.to_owned())]
+        vec![(bucket_name(BucketKind::MultiValue), KEY.to_owned())]
     }
 
     fn check(&mut self, world: &mut World) {
-        // A new Paxos term restarts the leases, and the first attempt may start one.
+        // A new Paxos term restarts all leases, and the first lock attempt may start such a term.
         let terms = |world: &World| world.stats.events.get(&NodeEvent::BallotPrepared).copied();
         for _ in 0..5 {
             let before = terms(world);
             world.run_for(LEASE_US);
-            match world.submit_and_wait(request(acquire("last".to_owned(), false))) {
+            match world.submit_and_wait(lock_request(acquire_operation("last".to_owned(), false))) {
                 Some(Response::Lock(LockOutcome::Acquired { .. })) => return,
                 Some(Response::Lock(_)) if terms(world) == before => break,
                 _ => {}

@@ -27,7 +27,7 @@ use rand::Rng;
 
 use self::checker::{Op, Status};
 pub(crate) use self::locks::LockWorkload;
-use self::objects::{Object, ObjectKind, bucket_of};
+use self::objects::{Object, ObjectKind, bucket_name};
 use self::outage::Outage;
 use self::proposals::ProposalTracker;
 use super::{CREATE_US, is_restart_failure};
@@ -37,7 +37,7 @@ use crate::random::SharedRng;
 use crate::requests::{
     client_timeout_us, draw_timeout_ms, header_with_timeout, properties_with_kind, set_bucket,
 };
-use crate::topology::region_of;
+use crate::topology::node_region;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Observation, SyncPoint, Workload};
 use crate::world::events::Event;
@@ -113,7 +113,7 @@ pub(crate) struct LinearizableWorkload {
     ends_at: Option<u64>,
     has_ended: bool,
     has_sent_hint: bool,
-    /// The `n` of the buckets, unless it is the default.
+    /// The replication factor of the buckets, or `None` for the default.
     copies: Option<u8>,
     /// An outage tracker for each current object.
     outages: [Outage; 2],
@@ -128,7 +128,7 @@ fn until_burst_us(world: &World) -> u64 {
 fn bucket_creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
     let region_count = world.profile.regions;
     let names = (0..region_count)
-        .map(|node| region_of(node, region_count))
+        .map(|node| node_region(node, region_count))
         .filter(|name| {
             world
                 .cluster
@@ -143,7 +143,7 @@ fn bucket_creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
         group_by: (kind != BucketKind::Redis).then(|| GROUP_BY.to_owned()),
         ..properties_with_kind(kind)
     };
-    set_bucket(bucket_of(kind), changes)
+    set_bucket(bucket_name(kind), changes)
 }
 
 impl LinearizableWorkload {
@@ -182,10 +182,10 @@ impl LinearizableWorkload {
     fn create_buckets(&mut self, world: &mut World) {
         world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
         for kind in BucketKind::ALL {
-            if self.missing.contains_key(&bucket_of(kind)) {
+            if self.missing.contains_key(&bucket_name(kind)) {
                 let caller = self.new_caller();
                 let request = bucket_creation(world, kind, self.copies);
-                self.creations.insert(caller, bucket_of(kind));
+                self.creations.insert(caller, bucket_name(kind));
                 world.submit(0, caller, header_with_timeout(TIMEOUT_MS_MAX), request);
             }
         }
@@ -309,7 +309,7 @@ impl LinearizableWorkload {
         };
         let reason = format!("{} {problem}, at {}: {response:?}", pending.id, world.now);
         let object = &self.objects[pending.object];
-        world.violations.push(object.violation(&reason));
+        world.violations.push(object.format_violation(&reason));
     }
 
     /// Completes a request. `response` is `None` if the client timed out.
@@ -328,7 +328,7 @@ impl LinearizableWorkload {
                 if let Err(reason) = object.record(id, &pending.request, response)
                     && !object.is_voided
                 {
-                    world.violations.push(object.violation(&reason));
+                    world.violations.push(object.format_violation(&reason));
                 }
             }
             // Any attempt may have applied the write, so a rejection proves nothing, and the
@@ -458,7 +458,7 @@ impl Workload for LinearizableWorkload {
             // A node without the bucket table may write to the generation before the creation.
             let mut buckets = merge.changes.iter().map(|change| change.bucket);
             let is_linearizable = |id: BucketId| {
-                let mut names = BucketKind::ALL.into_iter().map(bucket_of);
+                let mut names = BucketKind::ALL.into_iter().map(bucket_name);
                 let first = id.with_generation(0);
                 id != first && names.any(|name| BucketId::new(&name, 0) == first)
             };
@@ -499,7 +499,7 @@ impl Workload for LinearizableWorkload {
         }
         for object in &mut self.objects {
             if let Err(reason) = object.check_at_rest(world) {
-                world.violations.push(object.violation(&reason));
+                world.violations.push(object.format_violation(&reason));
             }
         }
     }

@@ -63,7 +63,7 @@ impl ObjectKind {
     ];
 
     /// Returns the bucket kind of each of the object's keys.
-    pub(super) fn kinds(self) -> &'static [BucketKind] {
+    pub(super) fn bucket_kinds(self) -> &'static [BucketKind] {
         match self {
             ObjectKind::Register | ObjectKind::Lease => &[BucketKind::MultiValue],
             ObjectKind::Lww => &[BucketKind::Lww],
@@ -82,12 +82,12 @@ impl ObjectKind {
     }
 
     fn is_redis(self) -> bool {
-        self.kinds()[0] == BucketKind::Redis
+        self.bucket_kinds()[0] == BucketKind::Redis
     }
 }
 
 /// Returns the bucket name for a kind. Other checks expect the name to end with the kind.
-pub(super) fn bucket_of(kind: BucketKind) -> String {
+pub(super) fn bucket_name(kind: BucketKind) -> String {
     match kind {
         // The name determines key placement, on which the pinned seeds depend.
         BucketKind::MultiValue => "linearizable-register".to_owned(),
@@ -172,14 +172,18 @@ fn add_to_set(number: u64) -> Operation {
 
 impl Object {
     pub(super) fn new(purpose: ObjectKind, number: usize) -> Self {
-        let keys = purpose.kinds().iter().enumerate().map(|(index, kind)| {
-            let key = if purpose.is_redis() {
-                format!("{{{purpose:?}-{number}}}:{index}")
-            } else {
-                format!("{purpose:?}-{number}{GROUP_BY}{index}")
-            };
-            (bucket_of(*kind), key)
-        });
+        let keys = purpose
+            .bucket_kinds()
+            .iter()
+            .enumerate()
+            .map(|(index, kind)| {
+                let key = if purpose.is_redis() {
+                    format!("{{{purpose:?}-{number}}}:{index}")
+                } else {
+                    format!("{purpose:?}-{number}{GROUP_BY}{index}")
+                };
+                (bucket_name(*kind), key)
+            });
         Object {
             purpose,
             keys: keys.collect(),
@@ -218,7 +222,7 @@ impl Object {
         let options = Options {
             before_write: reservation.is_some(),
             reservation,
-            // A linearizable bucket ignores this.
+            // A linearizable bucket must ignore the read quorum.
             r: rng.random_bool(0.2).then_some(Quorum::Count(1)),
             ..Options::default()
         };
@@ -258,7 +262,7 @@ impl Object {
         let options = Options {
             return_body: may_show && rng.random_bool(0.7),
             reservation,
-            // A linearizable bucket ignores this.
+            // A linearizable bucket must ignore the write quorum.
             w: rng.random_bool(0.2).then_some(Quorum::Count(1)),
             ..Options::default()
         };
@@ -378,7 +382,7 @@ impl Object {
         let mut keys: Vec<KeyWrite> = self
             .keys
             .iter()
-            .zip(self.purpose.kinds())
+            .zip(self.purpose.bucket_kinds())
             .map(|((bucket, key), kind)| change_write(bucket, key, &operations(*kind)))
             .collect();
         op.effect = Effect::Add;
@@ -490,7 +494,7 @@ impl Object {
     }
 
     /// Formats a violation message that includes the object's history.
-    pub(super) fn violation(&self, reason: &str) -> String {
+    pub(super) fn format_violation(&self, reason: &str) -> String {
         let (bucket, key) = &self.keys[0];
         let history = checker::describe(&self.history);
         format!("key {bucket}/{key}: {reason}{history}")

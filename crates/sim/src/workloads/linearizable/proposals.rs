@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{Keyspace, KeyspaceId};
 
-use super::objects::bucket_of;
+use super::objects::bucket_name;
 use super::*;
 use crate::profile::Mutant;
 
@@ -22,7 +22,7 @@ struct UncommittedProposal {
     dot: Dot,
 }
 
-/// The traffic observed on the network.
+/// Tracks the Paxos proposals that are observed on the network.
 #[derive(Default)]
 pub(super) struct ProposalTracker {
     /// The nodes that have sent or received each value in an `Accept`. Only they can have voted for
@@ -47,7 +47,7 @@ fn live_dots(record: &Bytes) -> Vec<Dot> {
 impl UncommittedProposal {
     fn is_stored(&self, world: &World) -> bool {
         let id = self.change.bucket.with_generation(0);
-        let mut buckets = BucketKind::ALL.into_iter().map(bucket_of);
+        let mut buckets = BucketKind::ALL.into_iter().map(bucket_name);
         let bucket = buckets.find(|name| BucketId::new(name, 0) == id);
         let key = String::from_utf8_lossy(&self.change.key);
         let (Some(bucket), Some(node)) = (bucket, &world.cluster.hosts[self.node].node) else {
@@ -147,7 +147,7 @@ impl ProposalTracker {
                 if confirms_read || mutant == Mutant::IgnoresPromise {
                     self.unrejectable.insert((from, *id));
                 } else {
-                    // Another round may have had the same id.
+                    // A request of an earlier Paxos round may have had the same id.
                     self.unrejectable.remove(&(from, *id));
                 }
             }

@@ -49,7 +49,7 @@ impl DurabilityChecker<'_> {
         };
         let operations: Vec<Operation> = [op].into_iter().chain(&client.batch).cloned().collect();
         for (op, response) in operations.iter().zip(responses) {
-            if let Some(holders) = self.holders_of(world, op, response) {
+            if let Some(holders) = self.nodes_storing_write(world, op, response) {
                 self.check_holders(world, op, &holders);
             }
         }
@@ -57,7 +57,7 @@ impl DurabilityChecker<'_> {
 
     /// Returns the nodes that have an acknowledged write on disk, as a primary or as a hint.
     /// Returns `None` if the disks cannot be used to verify the write.
-    fn holders_of(
+    fn nodes_storing_write(
         &self,
         world: &mut World,
         op: &Operation,
@@ -101,7 +101,7 @@ impl DurabilityChecker<'_> {
         // With `durability = "os"`, a write need not be on disk. A corrupted or lost record differs
         // from what was written.
         let is_lost = |loss: &DataLossEvent| loss.key.as_ref().is_none_or(|key| *key == op.key);
-        // If the clock of a vnode was corrupted, the disk does not show which values were removed.
+        // If a vnode's dot clock was corrupted, the disk does not show which values were removed.
         if world.faults.os_durability
             || !world.fault_log.lost_disks.is_empty()
             || world.fault_log.losses.iter().any(is_lost)
@@ -144,7 +144,7 @@ impl DurabilityChecker<'_> {
                 removed.push((*dot, expires.is_some_and(|e| may_have_expired(world, e))));
             }
         }
-        let replicas = world.cluster.replicas_of(&key);
+        let replicas = world.cluster.replicas_of_key(&key);
         let generation = latest_generation(world);
         let nodes = 0..world.cluster.hosts.len();
         let on_disks: Vec<_> = nodes
@@ -171,7 +171,7 @@ impl DurabilityChecker<'_> {
             last.chain(sent.map(|(dot, _)| *dot)).collect::<Vec<Dot>>()
         });
         let is_live = |record: &Record, dot: Dot| record.live().iter().any(|s| s.range.dot == dot);
-        // A dot that is in the clock but has no value was removed, and its tombstone
+        // If a dot is in the dot clock but has no value, its value was removed and its tombstone
         // garbage-collected.
         let is_removed = |(record, seen): &(Record, DotSet), dot: Dot| {
             record.tombstones().contains(dot) || (seen.contains(dot) && !is_live(record, dot))
@@ -185,7 +185,7 @@ impl DurabilityChecker<'_> {
             .partition_of(BUCKET, key.as_bytes());
         let first = world.cluster.layouts().into_iter().next();
         let first_replicas = first.as_ref().map_or_else(Vec::new, |first| {
-            world.cluster.replicas_in(first, partition)
+            world.cluster.replicas_in_layout(first, partition)
         });
         let is_removed_from_all = |dot: Dot| {
             replicas.iter().all(|replica| {
@@ -221,7 +221,7 @@ impl DurabilityChecker<'_> {
         let id = op.id;
         let w = self.quorum_size(world, op.quorum.0);
         let pw = self.quorum_size(world, op.strict.0);
-        let replicas = world.cluster.replicas_of(key);
+        let replicas = world.cluster.replicas_of_key(key);
         let first = world.cluster.layouts().into_iter().next();
         let members: BTreeSet<NodeId> = first
             .iter()
@@ -250,11 +250,12 @@ impl DurabilityChecker<'_> {
     /// The quorum size of a register client, in the live layout with the fewest replicas.
     fn quorum_size(&self, world: &World, count: usize) -> usize {
         let replicas = || {
-            let counts = world
-                .cluster
-                .layouts()
-                .into_iter()
-                .map(|layout| world.cluster.replicas_in(&layout, Partition(0)).len());
+            let counts = world.cluster.layouts().into_iter().map(|layout| {
+                world
+                    .cluster
+                    .replicas_in_layout(&layout, Partition(0))
+                    .len()
+            });
             counts.min().expect("there is a layout")
         };
         match self.mix.quorum(count) {
@@ -267,7 +268,7 @@ impl DurabilityChecker<'_> {
 
 /// The latest generation of the bucket that any node knows of.
 fn latest_generation(world: &World) -> u32 {
-    let nodes = world.cluster.running();
+    let nodes = world.cluster.running_nodes();
     let entries = nodes
         .flat_map(|node| node.inspect().buckets())
         .filter(|entry| entry.name == BUCKET);
@@ -275,11 +276,11 @@ fn latest_generation(world: &World) -> u32 {
 }
 
 /// Returns the state of a key that would survive a power loss on node `i`: its record, including
-/// hints, and the dots in its vnode's clock.
+/// hints, and the dots in its vnode's dot clock.
 fn durable_state(world: &World, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
     let node = world.cluster.peek(i, &world.cluster.hosts[i].disk);
     let mut all = Record::new();
-    let stored = node.inspect().stored_in(BUCKET, generation, key);
+    let stored = node.inspect().stored_in_generation(BUCKET, generation, key);
     for bytes in stored.into_iter().chain(
         node.inspect()
             .hinted_record_in_generation(BUCKET, generation, key),

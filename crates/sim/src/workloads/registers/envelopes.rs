@@ -37,7 +37,7 @@ pub(crate) fn unwrap_explanation(
     if let Some(key) = key {
         let replicas: Vec<String> = world
             .cluster
-            .replicas_of(&key)
+            .replicas_of_key(&key)
             .into_iter()
             .map(|replica| format!("node-{replica}"))
             .collect();

@@ -11,7 +11,7 @@ use quorate_protocol::{KeyContent, KeyResponse, Message, Request, RequestId, Res
 use crate::clients::SKEW_US;
 use crate::formats::unwrap_response;
 use crate::history::{Kind, Operation, Outcome};
-use crate::workloads::{age_ms, has_definitely_expired};
+use crate::workloads::{has_definitely_expired, response_age_ms};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 use crate::world::host::EPOCH_MS;
@@ -34,7 +34,7 @@ impl Checker for ExpiryChecker {
                 }
                 Message::Response(id, response) => {
                     let since = self.forwarded_writes.remove(&(to, *id));
-                    self.check_expiries(world, from, response, age_ms(world, since));
+                    self.check_expiries(world, from, response, response_age_ms(world, since));
                 }
                 _ => {}
             },
@@ -50,7 +50,8 @@ impl ExpiryChecker {
     /// Checks the expiry times in a client response. A forwarded request is served by another node,
     /// so its response may have been delayed.
     pub(super) fn check_client_expiries(&mut self, world: &mut World, responded: &NodeResponse) {
-        let late_ms = world.faults.late_ms() + age_ms(world, responded.written_at);
+        let late_ms =
+            world.faults.message_delay_ms_max() + response_age_ms(world, responded.written_at);
         self.check_expiries(world, responded.node, &responded.response, late_ms);
     }
 
@@ -168,7 +169,7 @@ fn expiry_window(put: &Operation, changes: &[Operation], no_data_loss: bool) -> 
         .iter()
         .filter(|c| c.key == put.key && is_later(c))
         .filter_map(|change| Some((change, change.expire?)));
-    // A shortening takes precedence over concurrent extensions.
+    // An update that shortens the expiry time takes precedence over concurrent extensions.
     let mut expiries = changes.clone();
     let is_shortened = expiries.any(|(_, expire)| !expire.extend_only && expire.ttl_us.is_some());
     for (change, expire) in changes {

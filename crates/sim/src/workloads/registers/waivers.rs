@@ -3,7 +3,7 @@
 use crate::fault_model::FaultKind;
 use crate::focus::TargetScenario;
 use crate::history::Operation;
-use crate::losses::excuse;
+use crate::losses::waive_lost_writes;
 use crate::world::World;
 
 /// Marks the operations that may be lost, missed by reads, or partially visible.
@@ -25,7 +25,7 @@ pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
         }
     }
     let silent = world.scope.kinds.contains(&FaultKind::RecordLoss);
-    excuse(history, &world.fault_log.losses, silent);
+    waive_lost_writes(history, &world.fault_log.losses, silent);
     if world.profile.lifecycle
         && let Some(last) = world.fault_log.losses.last()
     {
@@ -38,7 +38,8 @@ pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
     if world.profile.focus == Some(TargetScenario::Zombies)
         && !world.fault_log.unaware_dead.is_empty()
     {
-        // The zombie knows only later layouts, which no longer list it as dead.
+        // A node that was declared dead but is still running knows only later layouts, which no
+        // longer list it as dead.
         heard_dead_at = world.now;
     }
     // A node accepts writes until it learns that it was declared dead, and then deletes them. Such
@@ -48,6 +49,6 @@ pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
         op.fragile |= has_one_copy && op.start <= heard_dead_at;
     }
     if let Some(disaster) = &world.fault_log.disaster {
-        disaster.excuse(history);
+        disaster.waive_lost_writes(history);
     }
 }

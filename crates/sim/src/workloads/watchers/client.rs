@@ -11,7 +11,7 @@ use crate::types::KINDS;
 use crate::workloads::{crdt, may_have_expired};
 use crate::world::cluster::SECRET;
 
-/// The keys that have a value, each with its [`normalize_content`] content.
+/// The keys that have a value, each with its content as returned by [`normalize_content`].
 pub(super) type Values = BTreeMap<String, KeyContent>;
 
 /// Strips the parts of `content` that may differ between two reads of the same state.
@@ -37,7 +37,12 @@ struct ObservedWrites {
 }
 
 impl ObservedWrites {
-    fn of(world: &World, bucket: &str, key: &str, content: &KeyContent) -> ObservedWrites {
+    fn from_content(
+        world: &World,
+        bucket: &str,
+        key: &str,
+        content: &KeyContent,
+    ) -> ObservedWrites {
         let secret = ContextKey::new(&SECRET);
         let body = world
             .cluster
@@ -59,7 +64,8 @@ impl ObservedWrites {
         }
     }
 
-    /// The last dot of each range, which is a write to this key.
+    /// Returns the last dot of each range in the context. Only these dots are known to be writes to
+    /// this key.
     fn dots(&self) -> impl Iterator<Item = Dot> {
         self.ranges.iter().flat_map(|(actor, counters)| {
             counters
@@ -77,7 +83,7 @@ fn is_expiry_never_shortened(world: &World, bucket: &str, key: &str) -> bool {
         BUCKET => {
             !operations.any(|op| op.expire.is_some_and(|new| !new.extend_only) && op.key == key)
         }
-        _ => KINDS.iter().any(|kind| crdt::bucket_of(*kind) == bucket),
+        _ => KINDS.iter().any(|kind| crdt::bucket_name(*kind) == bucket),
     }
 }
 
@@ -110,7 +116,7 @@ impl Client {
         let mut shown = ObservedWrites::default();
         self.values.remove(key);
         if let Some(content) = content {
-            shown = ObservedWrites::of(world, bucket, key, content);
+            shown = ObservedWrites::from_content(world, bucket, key, content);
             self.values
                 .insert(key.to_owned(), normalize_content(content.clone()));
         }
@@ -137,7 +143,7 @@ impl Client {
     }
 
     /// Returns the keys whose values at the client differ from `found`.
-    pub(super) fn differences(&self, found: &Values) -> BTreeSet<String> {
+    pub(super) fn differing_keys(&self, found: &Values) -> BTreeSet<String> {
         let keys = self
             .values
             .keys()

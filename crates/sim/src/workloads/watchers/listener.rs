@@ -59,7 +59,8 @@ pub(super) struct Listener {
     is_near: bool,
     /// Whether the listener polls notifications at all.
     pub(super) listens: bool,
-    /// Whether a notification follows each event.
+    /// Whether each watch event is immediately followed by another change notification, which
+    /// triggers a new read.
     has_echoes: bool,
     watcher: Watcher,
     cursor: Cursor,
@@ -144,13 +145,13 @@ impl Listener {
                 world.schedule(0, Event::Return(*caller, None));
             }
         }
-        let nodes = world.cluster.running();
+        let nodes = world.cluster.running_nodes();
         let layouts = nodes.map(Node::described_layout);
         let layout = layouts.max_by_key(|layout| layout.version());
         // The listener polls other regions only if its own has no replicas.
         let is_restricted = KINDS
             .iter()
-            .any(|kind| crdt::bucket_of(*kind) == self.bucket);
+            .any(|kind| crdt::bucket_name(*kind) == self.bucket);
         let is_elsewhere = is_restricted && !may_hold_crdt(world, self.beside);
         let members = layout
             .unwrap_or(&world.cluster.settled_layout)
@@ -212,7 +213,7 @@ impl Listener {
                 request,
             );
         }
-        // Wake-ups beyond the next tick are scheduled by that tick.
+        // A wake-up that is due after the next tick is left for that tick to schedule.
         let is_planned = (world.now + 1..=next_at).contains(&self.wake_at);
         if !is_planned && next_at < world.now + TICK_US {
             self.wake_at = next_at;
@@ -274,7 +275,14 @@ impl Listener {
         if !world.network.is_link_up(from, to) || self.rng.random_bool(world.faults.loss) {
             return None;
         }
-        Some(world.region_latency_us(from, to) + if self.is_near { 100 } else { world.delay() })
+        Some(
+            world.region_latency_us(from, to)
+                + if self.is_near {
+                    100
+                } else {
+                    world.draw_latency_us()
+                },
+        )
     }
 
     /// Handles a response, or a failed request if `response` is `None`. Returns the response if it

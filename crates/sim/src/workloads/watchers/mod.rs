@@ -131,7 +131,7 @@ impl WatchWorkload {
                 watch.busy_until = watch.busy_until.max(busy_until);
             }
             watch.listener.tick(world);
-            watch.probe(world);
+            watch.send_probe_if_due(world);
             watch.poll(world);
         }
     }
@@ -152,7 +152,7 @@ impl Watch {
             if let Some(dot) = self.client.apply_event(world, &self.bucket, &key, content)
                 && (is_fault_free(world) || is_protected)
             {
-                self.report(
+                self.report_violation(
                     world,
                     &format!("key {key} went back to write {dot}: {content:?}"),
                 );
@@ -161,7 +161,7 @@ impl Watch {
         self.listener.send_due(world);
     }
 
-    fn probe(&mut self, world: &mut World) {
+    fn send_probe_if_due(&mut self, world: &mut World) {
         let is_prompt = self.listener.listens && !self.is_slow && is_fault_free(world);
         if is_prompt && world.now >= self.probe_at {
             self.probe_at = u64::MAX;
@@ -196,7 +196,7 @@ impl Watch {
             && let Some((since, before)) = before
         {
             world.count("watch: probed");
-            for key in self.client.differences(&found) {
+            for key in self.client.differing_keys(&found) {
                 if before.get(&key) == found.get(&key) && !self.client.has_event_since(&key, since)
                 {
                     self.report_stale(world, &format!("since {since}"), &key, &found);
@@ -217,19 +217,22 @@ impl Watch {
             .collect();
         let mut found = Values::new();
         for key in keys {
-            match world.read_at_rest(&self.bucket, &key).map(Response::of_key) {
+            match world
+                .read_at_rest(&self.bucket, &key)
+                .map(Response::into_key_response)
+            {
                 Some(Ok(KeyResponse::Found(content))) => {
                     found.insert(key, normalize_content(content));
                 }
                 Some(Ok(KeyResponse::Absent)) => {}
-                other => self.report(world, &format!("a read of {key} gave {other:?}")),
+                other => self.report_violation(world, &format!("a read of {key} gave {other:?}")),
             }
         }
-        for key in self.client.differences(&found) {
+        for key in self.client.differing_keys(&found) {
             self.report_stale(world, "at rest", &key, &found);
         }
         if !self.is_ready {
-            self.report(world, "it never became ready");
+            self.report_violation(world, "it never became ready");
         }
         let name = if self.listener.listens {
             "watch: with notifications"
@@ -244,10 +247,10 @@ impl Watch {
         let stored = found.get(key);
         let problem =
             format!("{when}, key {key} holds {stored:?}, but the client has {at_client:?}");
-        self.report(world, &problem);
+        self.report_violation(world, &problem);
     }
 
-    fn report(&self, world: &mut World, problem: &str) {
+    fn report_violation(&self, world: &mut World, problem: &str) {
         let target = &self.target;
         let bucket = &self.bucket;
         let now = world.now;
@@ -292,7 +295,7 @@ impl Workload for WatchWorkload {
             Ok(None) => {}
             Err(error) => {
                 self.is_finished = true;
-                return watch.report(world, &format!("it has ended: {error}"));
+                return watch.report_violation(world, &format!("it has ended: {error}"));
             }
         }
         watch.poll(world);

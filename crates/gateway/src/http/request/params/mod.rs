@@ -67,7 +67,8 @@ pub(crate) struct Params {
     pub(crate) degraded: bool,
     /// The time to live that the request sets. For a get, it comes from `touch`.
     pub(crate) lifetime: Option<ExpirySpec>,
-    /// Modifies `ttl`. Parsing has already applied it to `lifetime`.
+    /// Whether `ttl` may only extend the current expiry. Parsing has already applied this flag to
+    /// `lifetime`.
     extend_only: bool,
     /// The prefix of the keys in a listing.
     pub(crate) prefix: String,
@@ -101,9 +102,9 @@ struct ParamSpec {
     operations: &'static [Operation],
 }
 
-/// Defines [`ParamName`], [`PARAMETERS`] and [`apply`] from one row per parameter: its variant
-/// name, its name in a query, the operations that accept it, and the statement that stores its
-/// value.
+/// Defines [`ParamName`], [`PARAMETERS`] and [`apply_parameter`] from one row per parameter: its
+/// variant name, its name in a query, the operations that accept it, and the statement that stores
+/// its value.
 macro_rules! parameters {
     (
         |$params:ident, $given:ident|
@@ -118,7 +119,7 @@ macro_rules! parameters {
         const PARAMETERS: &[ParamSpec] =
             &[$(ParamSpec { name: ParamName::$name, text: $text, operations: $operations }),*];
 
-        fn apply(
+        fn apply_parameter(
             $params: &mut Params,
             name: ParamName,
             $given: ParamValue<'_>,
@@ -148,35 +149,35 @@ parameters! {
     |params, given|
     // The minimum of `r` and `w` is 1, because a request without any replica has no meaningful
     // result.
-    R, "r", WITH_QUORUMS => params.options.r = Some(given.quorum(1)?);
-    W, "w", WRITING => params.options.w = Some(given.quorum(1)?);
-    Pr, "pr", WITH_QUORUMS => params.options.pr = Some(given.quorum(0)?);
-    Pw, "pw", WRITING => params.options.pw = Some(given.quorum(0)?);
-    Dw, "dw", WRITING => params.options.dw = Some(given.quorum(0)?);
-    Timeout, "timeout", ANY => params.timeout_ms = given.timeout_ms()?;
-    Sloppy, "sloppy", WITH_QUORUMS => params.options.sloppy = Some(given.boolean()?);
+    R, "r", WITH_QUORUMS => params.options.r = Some(given.parse_quorum(1)?);
+    W, "w", WRITING => params.options.w = Some(given.parse_quorum(1)?);
+    Pr, "pr", WITH_QUORUMS => params.options.pr = Some(given.parse_quorum(0)?);
+    Pw, "pw", WRITING => params.options.pw = Some(given.parse_quorum(0)?);
+    Dw, "dw", WRITING => params.options.dw = Some(given.parse_quorum(0)?);
+    Timeout, "timeout", ANY => params.timeout_ms = given.parse_timeout_ms()?;
+    Sloppy, "sloppy", WITH_QUORUMS => params.options.sloppy = Some(given.parse_boolean()?);
     ReturnBody, "return_body", &[Put, Change, Batch] =>
-        params.options.return_body = given.boolean()?;
-    Explain, "explain", ON_KEYS => params.options.explain = given.boolean()?;
-    Degraded, "degraded", ON_KEYS => params.degraded = given.degraded()?;
+        params.options.return_body = given.parse_boolean()?;
+    Explain, "explain", ON_KEYS => params.options.explain = given.parse_boolean()?;
+    Degraded, "degraded", ON_KEYS => params.degraded = given.parse_degraded()?;
     Ttl, "ttl", &[Put, Change, Expire] => params.set_ttl(Some(given.value), None)?;
     TtlIfNew, "ttl_if_new", &[Put, Change] => params.set_ttl(None, Some(given.value))?;
-    Touch, "touch", &[Get] => params.touch(given.ttl_ms()?);
+    Touch, "touch", &[Get] => params.set_touch_ttl(given.parse_ttl_ms()?);
     Reservation, "reservation", &[Get, Put, Delete, Change] =>
-        params.options.reservation = Some(given.reservation()?);
-    ExtendOnly, "extend_only", &[Expire] => params.extend_only = given.boolean()?;
-    Prefix, "prefix", &[List] => params.prefix = given.key_bound()?;
-    Start, "start", &[List] => params.start = Some(given.key_bound()?);
-    End, "end", &[List] => params.end = Some(given.key_bound()?);
-    Reverse, "reverse", &[List] => params.reverse = given.boolean()?;
-    Values, "values", &[List] => params.values = given.boolean()?;
-    After, "after", &[List] => params.after = Some(given.cursor()?);
-    Limit, "limit", &[List] => params.limit = Some(given.limit()?);
-    MaxBytes, "max_bytes", &[List] => params.max_bytes = given.bytes()?;
+        params.options.reservation = Some(given.parse_reservation_id()?);
+    ExtendOnly, "extend_only", &[Expire] => params.extend_only = given.parse_boolean()?;
+    Prefix, "prefix", &[List] => params.prefix = given.parse_key_bound()?;
+    Start, "start", &[List] => params.start = Some(given.parse_key_bound()?);
+    End, "end", &[List] => params.end = Some(given.parse_key_bound()?);
+    Reverse, "reverse", &[List] => params.reverse = given.parse_boolean()?;
+    Values, "values", &[List] => params.values = given.parse_boolean()?;
+    After, "after", &[List] => params.after = Some(given.parse_cursor()?);
+    Limit, "limit", &[List] => params.limit = Some(given.parse_limit()?);
+    MaxBytes, "max_bytes", &[List] => params.max_bytes = given.parse_byte_count()?;
     LockId, "id", &[Acquire, Renew, Release] => params.lock_id = Some(given.value.to_owned());
     Holder, "name", &[Acquire] => params.lock_name = Some(given.value.to_owned());
-    Lease, "lease", &[Acquire] => params.lease_ms = Some(given.duration_ms()?);
-    Wait, "wait", &[Acquire] => params.wait_ms = given.duration_ms()?;
+    Lease, "lease", &[Acquire] => params.lease_ms = Some(given.parse_duration_ms()?);
+    Wait, "wait", &[Acquire] => params.wait_ms = given.parse_duration_ms()?;
 }
 
 /// The reason for rejecting a query.
@@ -232,7 +233,7 @@ pub(crate) enum ParamError {
 }
 
 /// Truncates client input for an error message, so that it does not drown out the rest.
-pub(crate) fn shorten(text: &str) -> String {
+pub(crate) fn truncate_for_error(text: &str) -> String {
     const CHARS_MAX: usize = 40;
     match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -263,21 +264,23 @@ impl From<ParamError> for Problem {
                 valid,
                 ..
             } => {
-                let problem = problem.with("parameter", name).with("valid", valid);
+                let problem = problem
+                    .with_member("parameter", name)
+                    .with_member("valid", valid);
                 match nearest {
-                    Some(nearest) => problem.with("nearest", nearest),
+                    Some(nearest) => problem.with_member("nearest", nearest),
                     None => problem,
                 }
             }
-            ParamError::NotApplicable { name, valid, .. } => {
-                problem.with("parameter", name).with("valid", valid)
-            }
+            ParamError::NotApplicable { name, valid, .. } => problem
+                .with_member("parameter", name)
+                .with_member("valid", valid),
             ParamError::Repeated { name }
             | ParamError::NoEffect { name, .. }
             | ParamError::Malformed { name, .. }
-            | ParamError::InvalidArgument { name, .. } => problem.with("parameter", name),
-            ParamError::ConflictingTtls => problem.with("parameter", "ttl_if_new"),
-            ParamError::NoTtl => problem.with("parameter", "ttl"),
+            | ParamError::InvalidArgument { name, .. } => problem.with_member("parameter", name),
+            ParamError::ConflictingTtls => problem.with_member("parameter", "ttl_if_new"),
+            ParamError::NoTtl => problem.with_member("parameter", "ttl"),
         }
     }
 }
@@ -292,7 +295,7 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
         let Some(index) = PARAMETERS.iter().position(|p| p.text == name) else {
             return Err(ParamError::Unknown {
                 nearest: closest_name(&name, operation),
-                name: shorten(&name),
+                name: truncate_for_error(&name),
                 method: operation.display_name(),
                 valid: valid_names(operation),
             });
@@ -311,7 +314,7 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
             });
         }
         let given = ParamValue::new(parameter.text, &value);
-        apply(&mut params, parameter.name, given)?;
+        apply_parameter(&mut params, parameter.name, given)?;
     }
     if let (true, Some(ExpirySpec::Ms(ms))) = (params.extend_only, params.lifetime) {
         params.lifetime = Some(ExpirySpec::MsAtLeast(ms));
@@ -334,16 +337,18 @@ pub(crate) fn parse_single(
                 [] => "this route takes no parameters".to_owned(),
                 known => format!("valid parameters: {}", known.join(", ")),
             };
-            let name = shorten(&name);
+            let name = truncate_for_error(&name);
             let problem = format!("unknown parameter '{name}'; {valid}.");
-            return Err(Problem::new(ProblemKind::BadParameter, problem).with("parameter", name));
+            return Err(
+                Problem::new(ProblemKind::BadParameter, problem).with_member("parameter", name)
+            );
         }
         if found.replace(value).is_some() {
             return Err(Problem::new(
                 ProblemKind::BadParameter,
                 format!("parameter '{name}' specified more than once."),
             )
-            .with("parameter", name));
+            .with_member("parameter", name));
         }
     }
     Ok(found)
@@ -372,7 +377,7 @@ impl Params {
     }
 
     /// Applies `touch`: the get returns the value, and extends its TTL but never shortens it.
-    fn touch(&mut self, ttl_ms: u64) {
+    fn set_touch_ttl(&mut self, ttl_ms: u64) {
         self.lifetime = Some(ExpirySpec::MsAtLeast(ttl_ms));
         self.options.return_body = true;
     }
@@ -405,7 +410,9 @@ pub(crate) fn parse_expiry(
         (Some(ttl), None) => {
             ExpirySpec::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).invalid_ttl(e))?
         }
-        (None, Some(ttl)) => ExpirySpec::MsIfNew(ParamValue::new("ttl_if_new", ttl).ttl_ms()?),
+        (None, Some(ttl)) => {
+            ExpirySpec::MsIfNew(ParamValue::new("ttl_if_new", ttl).parse_ttl_ms()?)
+        }
         (Some(_), Some(_)) => return Err(ParamError::ConflictingTtls),
     };
     Ok(Some(expiry))
@@ -426,7 +433,7 @@ impl<'a> ParamValue<'a> {
     fn malformed(self, expected: impl Into<String>) -> ParamError {
         ParamError::Malformed {
             name: self.name,
-            value: shorten(self.value),
+            value: truncate_for_error(self.value),
             expected: expected.into(),
         }
     }
@@ -434,7 +441,7 @@ impl<'a> ParamValue<'a> {
     fn invalid_argument(self, reason: impl Into<String>) -> ParamError {
         ParamError::InvalidArgument {
             name: self.name,
-            value: shorten(self.value),
+            value: truncate_for_error(self.value),
             why: reason.into(),
         }
     }
@@ -443,14 +450,14 @@ impl<'a> ParamValue<'a> {
         !self.value.is_empty() && self.value.bytes().all(|byte| byte.is_ascii_digit())
     }
 
-    fn cursor(self) -> Result<String, ParamError> {
+    fn parse_cursor(self) -> Result<String, ParamError> {
         match cursor::decode(self.value) {
-            Some(key) => ParamValue::new(self.name, &key).key_bound(),
+            Some(key) => ParamValue::new(self.name, &key).parse_key_bound(),
             None => Err(self.malformed("a key or the 'next' cursor of a previous response")),
         }
     }
 
-    fn key_bound(self) -> Result<String, ParamError> {
+    fn parse_key_bound(self) -> Result<String, ParamError> {
         if self.value.len() > KEY_BYTES_MAX {
             return Err(
                 self.invalid_argument(format!("maximum key length is {KEY_BYTES_MAX} bytes"))
@@ -460,7 +467,7 @@ impl<'a> ParamValue<'a> {
     }
 
     /// Parses a key count. The caller checks the maximum, which depends on the response format.
-    fn limit(self) -> Result<u64, ParamError> {
+    fn parse_limit(self) -> Result<u64, ParamError> {
         match self.value.parse() {
             Ok(0) => Err(self.invalid_argument("must be at least 1")),
             Ok(limit) if self.is_number() => Ok(limit),
@@ -468,22 +475,22 @@ impl<'a> ParamValue<'a> {
         }
     }
 
-    fn bytes(self) -> Result<u32, ParamError> {
+    fn parse_byte_count(self) -> Result<u32, ParamError> {
         match self.value.parse() {
             Ok(bytes) if (1..=LIST_VALUE_BYTES_MAX as u32).contains(&bytes) => Ok(bytes),
             _ => Err(self.malformed(format!("a number of bytes up to {LIST_VALUE_BYTES_MAX}"))),
         }
     }
 
-    fn reservation(self) -> Result<u32, ParamError> {
-        // Generated clients use a signed integer.
+    fn parse_reservation_id(self) -> Result<u32, ParamError> {
+        // Parse the reservation id as a signed integer, because generated clients use that type.
         match self.value.parse::<i32>() {
             Ok(number) if self.is_number() => Ok(number.unsigned_abs()),
             _ => Err(self.malformed(format!("a number up to {}", i32::MAX))),
         }
     }
 
-    fn quorum(self, min: u8) -> Result<Quorum, ParamError> {
+    fn parse_quorum(self, min: u8) -> Result<Quorum, ParamError> {
         let has_sign = self.value.starts_with('+');
         let parsed = if has_sign {
             None
@@ -504,13 +511,13 @@ impl<'a> ParamValue<'a> {
         }
     }
 
-    fn boolean(self) -> Result<bool, ParamError> {
+    fn parse_boolean(self) -> Result<bool, ParamError> {
         self.value
             .parse()
             .map_err(|_| self.malformed("true or false"))
     }
 
-    fn degraded(self) -> Result<bool, ParamError> {
+    fn parse_degraded(self) -> Result<bool, ParamError> {
         match self.value.to_ascii_lowercase().as_str() {
             "one" => Ok(true),
             _ => Err(self.malformed("one")),
@@ -518,7 +525,7 @@ impl<'a> ParamValue<'a> {
     }
 
     /// Parses a time to live into milliseconds. `none` is not accepted.
-    fn ttl_ms(self) -> Result<u64, ParamError> {
+    fn parse_ttl_ms(self) -> Result<u64, ParamError> {
         ExpirySpec::parse_ms(self.value).map_err(|error| self.invalid_ttl(error))
     }
 
@@ -532,7 +539,7 @@ impl<'a> ParamValue<'a> {
 
     /// Parses a duration into milliseconds, rounding up because 0 has a special meaning. Saturates
     /// at 49 days.
-    fn duration_ms(self) -> Result<u32, ParamError> {
+    fn parse_duration_ms(self) -> Result<u32, ParamError> {
         let Ok(duration) = parse_duration(self.value) else {
             return Err(self.malformed("a duration such as 250ms, 2s or 1h30m"));
         };
@@ -540,8 +547,8 @@ impl<'a> ParamValue<'a> {
         Ok(u32::try_from(ms).unwrap_or(u32::MAX))
     }
 
-    fn timeout_ms(self) -> Result<u32, ParamError> {
-        let ms = self.duration_ms()?;
+    fn parse_timeout_ms(self) -> Result<u32, ParamError> {
+        let ms = self.parse_duration_ms()?;
         if ms == 0 {
             return Err(self.invalid_argument("must be greater than 0"));
         }
@@ -554,7 +561,9 @@ impl<'a> ParamValue<'a> {
 }
 
 /// The parameters that an operation accepts, with their names in the query.
-pub(crate) fn accepted_by(operation: Operation) -> impl Iterator<Item = (ParamName, &'static str)> {
+pub(crate) fn accepted_parameters(
+    operation: Operation,
+) -> impl Iterator<Item = (ParamName, &'static str)> {
     PARAMETERS
         .iter()
         .filter(move |spec| spec.operations.contains(&operation))
@@ -562,7 +571,9 @@ pub(crate) fn accepted_by(operation: Operation) -> impl Iterator<Item = (ParamNa
 }
 
 fn valid_names(operation: Operation) -> Vec<&'static str> {
-    accepted_by(operation).map(|(_, text)| text).collect()
+    accepted_parameters(operation)
+        .map(|(_, text)| text)
+        .collect()
 }
 
 /// Suggests the valid parameter closest to a misspelled name. For names of one or two letters, only

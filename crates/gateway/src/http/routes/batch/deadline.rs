@@ -14,8 +14,8 @@ use crate::http::request::params::Params;
 /// period of half a second.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// No operation starts in the last 2% of the timeout. It would rarely finish, and "not applied" is
-/// more useful to the client than "outcome unknown".
+/// No operation starts in the last `1 / FINAL_FRACTION_DIVISOR` (2%) of the batch timeout. It would
+/// rarely finish, and "not applied" is more useful to the client than "outcome unknown".
 const FINAL_FRACTION_DIVISOR: u32 = 50;
 
 /// The remaining time budget of a batch. Only [`Deadline::spend`] reduces it, so the time that the

@@ -37,8 +37,9 @@ const RUNNING_MAX: usize = 64;
 /// The number of concurrent batches that fit within a client's limit on backend requests.
 const BATCHES_PER_CLIENT: usize = 4;
 
-/// Each smaller result reduces the expected result size by `1 / DECAY_DIVISOR`. After a large
-/// result or a rejection, the window therefore doubles within 11 small results.
+/// A result below the expected size reduces that estimate by `1 / DECAY_DIVISOR`. After a large
+/// result or a rejection, the number of concurrent operations therefore doubles within 11 small
+/// results.
 const DECAY_DIVISOR: usize = 16;
 
 /// State shared by all operations in a batch.
@@ -181,7 +182,8 @@ impl BatchExecution {
                 return;
             }
             let run = Arc::clone(batch).run(first.remove(), self.deadline, is_read_ahead);
-            self.running.spawn(run_queue::inherit(run));
+            self.running
+                .spawn(run_queue::schedule_in_current_connection(run));
         }
     }
 

@@ -190,7 +190,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
     if batch.ops.len() > OPERATIONS_MAX {
         let detail = format!("batch too large (limit {OPERATIONS_MAX} operations).");
         return Err(
-            Problem::new(ProblemKind::InvalidArgument, detail).with("limit", OPERATIONS_MAX)
+            Problem::new(ProblemKind::InvalidArgument, detail).with_member("limit", OPERATIONS_MAX)
         );
     }
     let operations: Vec<_> = batch
@@ -201,7 +201,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
             operation::parse_operation(json, options).map_err(|problem| {
                 problem
                     .prefix_detail(&format!("ops[{index}]"))
-                    .with("index", index)
+                    .with_member("index", index)
             })
         })
         .collect::<Result<_, _>>()?;
@@ -212,7 +212,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
                 ProblemKind::InvalidArgument,
                 format!("duplicate key in ops[{first}] and ops[{index}]; use separate requests."),
             )
-            .with("index", index));
+            .with_member("index", index));
         }
     }
     operation::check_options(&operations, &options)?;

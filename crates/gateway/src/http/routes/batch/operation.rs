@@ -94,7 +94,7 @@ pub(crate) fn parse_operation(
         _ => {
             return Err(Problem::malformed(format!(
                 "invalid 'op' {}: expected get, put, delete or change.",
-                params::shorten(&op.to_string())
+                params::truncate_for_error(&op.to_string())
             )));
         }
     };
@@ -198,7 +198,8 @@ fn decode_optional_context(raw: Option<String>) -> Result<Option<Bytes>, Problem
 fn deserialize_fields<T: DeserializeOwned>(members: Map<String, Json>) -> Result<T, Problem> {
     serde_path_to_error::deserialize(Json::Object(members)).map_err(|error| {
         let location = match error.path().to_string() {
-            // The error itself names a member that is unknown or missing.
+            // No field path is needed: the error message already names the unknown or missing
+            // member.
             path if path == "." => String::new(),
             path => format!("{path}: "),
         };

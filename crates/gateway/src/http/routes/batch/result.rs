@@ -66,7 +66,7 @@ impl ResultWriter {
         operation: Operation,
         response: Response,
     ) -> Result<(StatusCode, SegmentedBody), Problem> {
-        let response = render::key_result(operation, response)?;
+        let response = render::extract_key_result(operation, response)?;
         let status = render::http_status(operation, &response);
         Ok(match response {
             KeyResponse::Written { context } if !context.is_empty() => {

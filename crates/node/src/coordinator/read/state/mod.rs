@@ -41,7 +41,7 @@ struct ReadAttempt {
     at: Time,
     /// The dots of the hints received before the latest query. See `stale_hints`.
     hinted_dots: DotSet,
-    /// The number of repeated queries caused by hints.
+    /// How often the replica was queried again because it lacked a value found in a hint.
     repeats: u32,
 }
 
@@ -55,7 +55,8 @@ pub(crate) enum ReadPurpose {
     /// The pre-read of this write. It requests full records, because the write must also store the
     /// tombstones that the read finds, and digests do not cover them.
     Write(RequestId),
-    /// The bounds check of this write. It needs only the value, so digests suffice.
+    /// The read that checks the bounds of this write's counter increment. It needs only the value,
+    /// so digests suffice.
     Bounds(RequestId),
     /// Like [`ReadPurpose::Write`], for a write that only needs to know whether the local replica
     /// is up to date. If a quorum has the digest of its cached record, the result may be empty.
@@ -73,7 +74,7 @@ impl ReadPurpose {
         }
     }
 
-    /// The size of the commands, in bytes.
+    /// The size of the read's Redis commands, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             ReadPurpose::Commands(commands) => commands.iter().map(KeyCommand::encoded_len).sum(),
@@ -99,7 +100,7 @@ pub(crate) struct ReadState {
     /// Replies precomputed from the local record cache, so that the read needs only digests.
     /// Cleared as soon as a replica's digest differs.
     pub(crate) speculative: Option<SpeculativeReplies>,
-    /// If set, replicas with an identical record do not send it.
+    /// This node's own record. If set, replicas with an identical record do not send theirs.
     pub(crate) local_copy: Option<LocalCopy>,
     /// The replicas that were not queried yet, best first.
     candidates: Vec<NodeId>,
@@ -158,9 +159,10 @@ impl ReadState {
         purpose: ReadPurpose,
     ) -> Self {
         // A local quorum neither queries replicas in other regions nor waits for them.
-        let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates
-            .into_iter()
-            .partition(|node| requirements.r.counts(*node) || requirements.pr.counts(*node));
+        let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|node| {
+            requirements.r.counts_towards_quorum(*node)
+                || requirements.pr.counts_towards_quorum(*node)
+        });
         let session = requirements.session.as_deref();
         let guarantees = session_guarantees::SessionGuarantees::new(&target, session, elsewhere);
         ReadState {
@@ -235,7 +237,7 @@ impl ReadState {
             // Another replica may have the same dots, and also the data that this record lacks.
             let digest = compared_digest(&record);
             self.speculative
-                .take_if(|replies| replies.digest != digest || self.fallbacks.has(node));
+                .take_if(|replies| replies.digest != digest || self.fallbacks.contains(node));
             self.record_digests.insert(node, digest);
             self.replies.insert(node, ReadReply::Record(record));
             self.removed.insert(node, removed);
@@ -245,7 +247,7 @@ impl ReadState {
     /// Handles a lost connection to a replica.
     pub(crate) fn on_disconnect(&mut self, node: NodeId) {
         self.mark_failed(node);
-        if self.is_lost(node) && !self.fallbacks.has(node) {
+        if self.is_lost(node) && !self.fallbacks.contains(node) {
             self.disconnected.insert(node);
         }
     }
@@ -257,7 +259,10 @@ impl ReadState {
             self.attempts.remove(&node);
         }
         let is_new = !self.attempts.contains_key(&node) && !self.candidates.contains(&node);
-        if is_new && (self.requirements.r.counts(node) || self.requirements.pr.counts(node)) {
+        if is_new
+            && (self.requirements.r.counts_towards_quorum(node)
+                || self.requirements.pr.counts_towards_quorum(node))
+        {
             self.candidates.push(node);
         }
     }
@@ -371,11 +376,11 @@ impl ReadState {
     /// The records of primaries that have arrived.
     fn primary_records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
         self.records()
-            .filter(|(node, _)| !self.fallbacks.has(*node))
+            .filter(|(node, _)| !self.fallbacks.contains(*node))
     }
 
     /// The primaries that have returned exactly this record, including its tombstones.
-    pub(crate) fn holders_of(&self, record: &Record) -> Vec<NodeId> {
+    pub(crate) fn primaries_holding(&self, record: &Record) -> Vec<NodeId> {
         self.primary_records()
             .filter(|(_, returned)| *returned == record)
             .map(|(node, _)| node)
@@ -384,9 +389,9 @@ impl ReadState {
 
     /// Whether a primary has responded. An incomplete vnode rejects all reads, so it never counts.
     pub(crate) fn has_primary(&self) -> bool {
-        self.replies
-            .iter()
-            .any(|(node, reply)| !matches!(reply, ReadReply::Lost) && !self.fallbacks.has(*node))
+        self.replies.iter().any(|(node, reply)| {
+            !matches!(reply, ReadReply::Lost) && !self.fallbacks.contains(*node)
+        })
     }
 
     /// Marks a replica as queried, and returns the query.
@@ -395,7 +400,7 @@ impl ReadState {
             .attempts
             .get(&node)
             .map_or(0, |attempt| attempt.repeats);
-        let hinted_dots = if self.fallbacks.has(node) {
+        let hinted_dots = if self.fallbacks.contains(node) {
             DotSet::new()
         } else {
             self.hinted_dots()
@@ -423,17 +428,17 @@ impl ReadState {
             return None;
         }
         let (fallback, primary) = self.primaries.iter().find_map(|primary| {
-            let needs_fallback = self.requirements.r.counts(primary.node)
+            let needs_fallback = self.requirements.r.counts_towards_quorum(primary.node)
                 && !self.may_respond(primary.node)
                 && !self
                     .fallbacks
-                    .replacing(primary.node, false)
+                    .fallbacks_replacing(primary.node, false)
                     .any(|n| self.may_respond(n));
             if !needs_fallback {
                 return None;
             }
             let fallback = choose_fallback(&self.reachable_fallbacks, *primary, |n| {
-                !self.fallbacks.has(n)
+                !self.fallbacks.contains(n)
             })?;
             Some((fallback, *primary))
         })?;
@@ -454,7 +459,7 @@ impl ReadState {
         }
     }
 
-    /// Whether enough replicas have replied.
+    /// The state of the read's quorums, without regard to session guarantees.
     fn reply_state(&self) -> QuorumState {
         let agreed = self.replies_agree();
         let has_replied = |n: NodeId| match self.replies.get(&n) {
@@ -526,7 +531,7 @@ impl ReadState {
         self.speculative.is_some()
             || self
                 .records()
-                .any(|(node, record)| !record.is_empty() || !self.fallbacks.has(node))
+                .any(|(node, record)| !record.is_empty() || !self.fallbacks.contains(node))
     }
 
     /// The distinct digests of all replies.
@@ -535,7 +540,11 @@ impl ReadState {
             .iter()
             .filter_map(|(node, reply)| match reply {
                 ReadReply::Digest(digest) => Some(*digest),
-                ReadReply::Record(record) if record.is_empty() && self.fallbacks.has(*node) => None,
+                ReadReply::Record(record)
+                    if record.is_empty() && self.fallbacks.contains(*node) =>
+                {
+                    None
+                }
                 ReadReply::Record(_) => self.record_digests.get(node).copied(),
                 ReadReply::Lost => None,
             })
@@ -579,7 +588,7 @@ impl ReadState {
             for (node, reply) in &self.replies {
                 // Fallbacks are not repaired, because a hint is not their own data.
                 if let ReadReply::Record(record) = reply
-                    && !self.fallbacks.has(*node)
+                    && !self.fallbacks.contains(*node)
                 {
                     let missing =
                         merged.read_repair_for(record, self.records().map(|(_, other)| other));
@@ -601,7 +610,11 @@ impl ReadState {
         self.requirements
             .r
             .shortfall(|n, regional| {
-                has_replied(n) || self.fallbacks.replacing(n, regional).any(has_replied)
+                has_replied(n)
+                    || self
+                        .fallbacks
+                        .fallbacks_replacing(n, regional)
+                        .any(has_replied)
             })
             .or_else(|| self.requirements.pr.shortfall(|n, _| has_replied(n)))
     }
@@ -609,7 +622,7 @@ impl ReadState {
     /// Builds the response for an unmet quorum. Nothing was written, even if this is the pre-read
     /// of a write.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
-        if self.fails_session() {
+        if self.fails_only_session_guarantees() {
             return Response::Rejected(Rejection::SessionNotSatisfied);
         }
         // A replica is recovering, for example right after a start. Pass the rejection on, because
@@ -625,7 +638,10 @@ impl ReadState {
             .filter(|(_, reply)| !matches!(reply, ReadReply::Lost))
             .map(|(node, _)| *node)
             .collect();
-        let primaries = replies.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
+        let primaries = replies
+            .iter()
+            .filter(|n| !self.fallbacks.contains(**n))
+            .count() as u32;
         let r = self.requirements.r.needed();
         let pr = self.requirements.pr.needed();
         let (needed, responded) = if primaries < pr && replies.len() as u32 >= r {
@@ -639,7 +655,10 @@ impl ReadState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: false,
             regions: Vec::new(),
-            rejected_for: self.rejection.as_ref().map(QuorumFailureCause::of),
+            rejected_for: self
+                .rejection
+                .as_ref()
+                .map(QuorumFailureCause::from_rejection),
         })
     }
 }

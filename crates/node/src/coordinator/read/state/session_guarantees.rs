@@ -24,7 +24,7 @@ pub(super) struct SessionGuarantees {
     /// Replicas that do not count towards the read's quorum, such as those in other regions with a
     /// local quorum.
     elsewhere: Vec<NodeId>,
-    /// The fallbacks whose hints a truncated session needs.
+    /// The fallbacks whose hints the read must fetch, because the session history was truncated.
     hint_holders: Vec<ReplicaNode>,
     /// Whether further replicas were queried because of the session.
     has_escalated: bool,
@@ -108,7 +108,7 @@ impl ReadState {
         let placement = &self.target.policy.placement;
         let replica_count = placement.readers(self.target.vnode.partition).len();
         if primaries.len() > replica_count / 2
-            || (self.guarantees.has_escalated && !self.is_waiting())
+            || (self.guarantees.has_escalated && !self.has_pending_replies())
         {
             let reports = primaries.iter().map(|node| {
                 let report = self.removed.get(node);
@@ -150,7 +150,7 @@ impl ReadState {
         // Fallbacks come last, because their hints contain only writes that some replica has
         // missed.
         if queries.is_empty()
-            && !self.is_waiting()
+            && !self.has_pending_replies()
             && self
                 .requirements
                 .session
@@ -162,7 +162,7 @@ impl ReadState {
                 .reachable_fallbacks
                 .iter()
                 .copied()
-                .filter(|f| !self.fallbacks.has(f.node))
+                .filter(|f| !self.fallbacks.contains(f.node))
                 .collect();
             for fallback in rest {
                 queries.push(self.query_in_place_of(now, fallback, primary));
@@ -201,7 +201,9 @@ impl ReadState {
 
     /// The fallbacks that have returned hints.
     pub(crate) fn hint_holders(&self) -> impl Iterator<Item = NodeId> {
-        let hints = self.records().filter(|(node, _)| self.fallbacks.has(*node));
+        let hints = self
+            .records()
+            .filter(|(node, _)| self.fallbacks.contains(*node));
         hints
             .filter(|(_, hint)| !hint.is_empty())
             .map(|(node, _)| node)
@@ -215,7 +217,12 @@ impl ReadState {
     }
 
     /// Returns the updated session history, given that this read returns `record` at `now_ms`.
-    pub(crate) fn session_after(&self, session: &Session, record: &Record, now_ms: u64) -> Session {
+    pub(crate) fn updated_session(
+        &self,
+        session: &Session,
+        record: &Record,
+        now_ms: u64,
+    ) -> Session {
         let rules = self.target.policy.rules();
         let mut primaries = self.primary_records();
         if session.is_truncated()
@@ -237,13 +244,13 @@ impl ReadState {
         self.guarantees.has_escalated
     }
 
-    fn is_waiting(&self) -> bool {
+    fn has_pending_replies(&self) -> bool {
         self.attempts.keys().any(|node| self.awaits(*node))
     }
 
     /// Whether the session guarantees are met, for a read whose quorum has replied.
     pub(super) fn session_state(&self) -> QuorumState {
-        match (!self.is_behind_session(), self.is_waiting()) {
+        match (!self.is_behind_session(), self.has_pending_replies()) {
             (true, _) => QuorumState::Reached,
             (false, true) => QuorumState::Pending,
             (false, false) => QuorumState::Unreachable,
@@ -251,7 +258,7 @@ impl ReadState {
     }
 
     /// Whether the read fails only because it lacks values that its client's session has seen.
-    pub(super) fn fails_session(&self) -> bool {
+    pub(super) fn fails_only_session_guarantees(&self) -> bool {
         self.awaits_hint_holders()
             || (self.reply_state() == QuorumState::Reached && self.is_behind_session())
     }

@@ -24,7 +24,10 @@ impl ReadState {
     /// Returns the dots of all hints received so far.
     pub(super) fn hinted_dots(&self) -> DotSet {
         let mut hinted = DotSet::new();
-        for (_, record) in self.records().filter(|(node, _)| self.fallbacks.has(*node)) {
+        for (_, record) in self
+            .records()
+            .filter(|(node, _)| self.fallbacks.contains(*node))
+        {
             hinted.join(&live_dots(record));
         }
         hinted
@@ -66,7 +69,7 @@ impl ReadState {
         node: NodeId,
         record: &'a Record,
     ) -> Cow<'a, Record> {
-        let is_ignored = |dot: Dot| self.fallbacks.has(node) && self.is_stale_hint(dot);
+        let is_ignored = |dot: Dot| self.fallbacks.contains(node) && self.is_stale_hint(dot);
         if !record.live().iter().any(|s| is_ignored(s.range.dot)) {
             return Cow::Borrowed(record);
         }

@@ -31,7 +31,8 @@ pub(super) enum Precondition {
     #[default]
     Any,
     Is(u64),
-    /// The upper bound of a bounded increment. The state is the counter's total.
+    /// A bounded increment, which takes effect only within this upper bound. The state is the
+    /// counter's total.
     AtMost(u64),
 }
 
@@ -168,7 +169,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the next state if request `id` may follow the prefix.
-    fn step(&self, prefix: Prefix, id: usize) -> Option<u64> {
+    fn next_state(&self, prefix: Prefix, id: usize) -> Option<u64> {
         if prefix.done & bit(id) != 0 || self.predecessors[id] & !prefix.done != 0 {
             return None;
         }
@@ -181,7 +182,7 @@ impl<'a> Search<'a> {
         let all = || history.iter().enumerate();
         // Linearize read-only requests greedily, because deferring them never helps.
         while let Some((id, _)) = all().find(|(id, op)| {
-            op.is_complete() && op.is_read_only() && self.step(prefix, *id).is_some()
+            op.is_complete() && op.is_read_only() && self.next_state(prefix, *id).is_some()
         }) {
             prefix.done |= bit(id);
             prefix.is_unseen = false;
@@ -201,7 +202,7 @@ impl<'a> Search<'a> {
             if prefix.is_unseen && op.is_blind() {
                 continue;
             }
-            let Some(state) = self.step(prefix, id) else {
+            let Some(state) = self.next_state(prefix, id) else {
                 continue;
             };
             let next = Prefix {

@@ -94,7 +94,7 @@ const DESCRIPTION: &str = "Any node can serve any request.\n\n- Errors are probl
     info(
         title = "Quorate",
         description = DESCRIPTION,
-        // openapi-generator needs the identifier.
+        // openapi-generator requires the license's SPDX identifier.
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
     ),
     paths(
@@ -215,7 +215,7 @@ impl Modify for CommonFieldsModifier {
             }
             item.head = item.get.as_ref().map(derive_head_operation);
         }
-        components.parameters = share_parameters(api.paths.paths.values_mut());
+        components.parameters = extract_shared_parameters(api.paths.paths.values_mut());
     }
 }
 
@@ -234,10 +234,10 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = &mut Operation> {
 /// enable.
 fn add_common_responses(operation: &mut Operation) {
     let responses = &mut operation.responses.responses;
-    responses.extend(problems::references(&INPUT_CHECKS));
+    responses.extend(problems::error_response_references(&INPUT_CHECKS));
     // Only the public operations set `security`. They need no token, so their list is empty.
     if operation.security.is_none() {
-        responses.extend(problems::references(&CLIENT_CHECKS));
+        responses.extend(problems::error_response_references(&CLIENT_CHECKS));
     }
     let parameter_names: Vec<&str> = operation
         .parameters
@@ -283,7 +283,7 @@ fn derive_head_operation(get: &Operation) -> Operation {
 
 /// Moves parameters that several operations define identically into `components`, and replaces each
 /// use with a reference.
-fn share_parameters<'a>(
+fn extract_shared_parameters<'a>(
     items: impl Iterator<Item = &'a mut PathItem>,
 ) -> BTreeMap<String, RefOr<Parameter>> {
     let mut uses: BTreeMap<String, Vec<&mut RefOr<Parameter>>> = BTreeMap::new();

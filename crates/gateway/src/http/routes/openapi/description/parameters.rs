@@ -110,9 +110,9 @@ queries!(Get Put Delete List Change Expire Batch Acquire Renew Release);
 
 /// The parameters that the gateway accepts in the query of an operation.
 fn query(operation: Operation) -> Vec<Parameter> {
-    params::accepted_by(operation)
+    params::accepted_parameters(operation)
         .map(|(name, text)| {
-            let (schema, description) = describe(name);
+            let (schema, description) = describe_parameter(name);
             ParameterBuilder::new()
                 .name(text)
                 .parameter_in(ParameterIn::Query)
@@ -150,7 +150,7 @@ impl PartialSchema for Ttl {
 
 impl ToSchema for Ttl {}
 
-fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
+fn describe_parameter(name: ParamName) -> (RefOr<Schema>, &'static str) {
     let of_type = |kind| ObjectBuilder::new().schema_type(kind);
     let boolean = || of_type(Type::Boolean).into();
     let text = |pattern| of_type(Type::String).pattern(Some(pattern)).into();

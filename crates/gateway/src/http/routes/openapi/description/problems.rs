@@ -18,13 +18,14 @@ macro_rules! problems {
 
         impl IntoResponses for $name {
             fn responses() -> BTreeMap<String, RefOr<Response>> {
-                references(&[$($status),*])
+                error_response_references(&[$($status),*])
             }
         }
     )*};
 }
 
-// All of them also get `INPUT_CHECKS`, and all except `GetReadiness` get `CLIENT_CHECKS`.
+// Every operation also gets the statuses in `INPUT_CHECKS`, and all except `GetReadiness` get those
+// in `CLIENT_CHECKS`.
 problems! {
     GetKey: 404 412 416 504 507;
     PutKey: 404 408 409 412 413 415 504 507;
@@ -119,7 +120,7 @@ pub(super) struct ProblemDocument {
 fn problem_type_schema() -> Object {
     let urns = ProblemKind::ALL
         .iter()
-        .map(|kind| format!("urn:quorate:problem:{}", kind.describe().1));
+        .map(|kind| format!("urn:quorate:problem:{}", kind.status_slug_and_title().1));
     ObjectBuilder::new()
         .schema_type(Type::String)
         .description(Some("Problem type."))
@@ -128,7 +129,7 @@ fn problem_type_schema() -> Object {
 }
 
 /// Returns references to the shared error responses with these statuses.
-pub(super) fn references(statuses: &[u16]) -> BTreeMap<String, RefOr<Response>> {
+pub(super) fn error_response_references(statuses: &[u16]) -> BTreeMap<String, RefOr<Response>> {
     statuses
         .iter()
         .map(|status| {
@@ -151,11 +152,11 @@ fn component_name(status: StatusCode) -> String {
 pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
     let mut kinds: BTreeMap<StatusCode, Vec<String>> = BTreeMap::new();
     for &kind in ProblemKind::ALL {
-        // No operation lists these.
+        // No operation documents the statuses of these two problem kinds.
         if matches!(kind, ProblemKind::Internal | ProblemKind::MethodNotAllowed) {
             continue;
         }
-        let (status, slug, title) = kind.describe();
+        let (status, slug, title) = kind.status_slug_and_title();
         let text = format!("`{slug}`: {title}.");
         kinds.entry(status).or_default().push(text);
     }

@@ -54,7 +54,7 @@ fn introduction(topic: &str) -> String {
 /// Collects all schema references that are reachable from `value`.
 fn collect_references<'a>(document: &'a Json, value: &'a Json, found: &mut BTreeSet<&'a str>) {
     if value["$ref"].as_str().is_some_and(|to| found.insert(to)) {
-        collect_references(document, resolve(document, value), found);
+        collect_references(document, resolve_reference(document, value), found);
     }
     let members = object_entries(value).map(|(_, member)| member);
     for inner in members.chain(value.as_array().into_iter().flatten()) {
@@ -135,7 +135,10 @@ fn describe_operation<'a>(
     }
     if let Some(parameters) = operation["parameters"].as_array() {
         part += "\n| parameter | in | type | description |\n|---|---|---|---|\n";
-        for parameter in parameters.iter().map(|given| resolve(document, given)) {
+        for parameter in parameters
+            .iter()
+            .map(|given| resolve_reference(document, given))
+        {
             let [name, location] = [&parameter["name"], &parameter["in"]].map(str_or_empty);
             let kind = describe_type(&parameter["schema"]);
             part += &table_row([
@@ -153,7 +156,7 @@ fn describe_operation<'a>(
     let mut problem_statuses = Vec::new();
     for (status, response) in object_entries(&operation["responses"]) {
         if response["$ref"].is_string() {
-            problems.insert(status, resolve(document, response));
+            problems.insert(status, resolve_reference(document, response));
             problem_statuses.push(status.as_str());
             continue;
         }
@@ -191,7 +194,7 @@ fn media_types(message: &Json) -> Option<String> {
 /// The members of an object, including those of the schemas that it combines.
 fn properties<'a>(document: &'a Json, schema: &'a Json) -> BTreeMap<&'a String, &'a Json> {
     let parts = schema["allOf"].as_array().into_iter().flatten();
-    let inner = parts.flat_map(|part| properties(document, resolve(document, part)));
+    let inner = parts.flat_map(|part| properties(document, resolve_reference(document, part)));
     object_entries(&schema["properties"]).chain(inner).collect()
 }
 
@@ -226,7 +229,7 @@ fn describe_type(schema: &Json) -> String {
     }
 }
 
-fn resolve<'a>(document: &'a Json, value: &'a Json) -> &'a Json {
+fn resolve_reference<'a>(document: &'a Json, value: &'a Json) -> &'a Json {
     match value["$ref"].as_str() {
         Some(reference) => document.pointer(&reference[1..]).unwrap(),
         None => value,
