@@ -33,11 +33,11 @@ impl RequiredPermission<'_> {
 /// The permissions that a request requires, all of which must be granted. Empty if unrestricted.
 pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<'_>> {
     let roles: &[Role] = match request {
-        // Clients need the layout to find the nodes.
+        // Require no role, because every client needs the layout to find the nodes.
         Request::Describe => return Vec::new(),
-        // Gateways read the access table, which holds only token hashes, to authenticate their
-        // clients. `Operator` comes first because a rejection names the first role, and commands
-        // like `access create` need that one.
+        // Let the `metrics` role read the access table too: gateways need the table to authenticate
+        // their clients, and it holds only token hashes. `Operator` is listed first because a
+        // rejection names the first role, and commands like `access create` need `Operator`.
         Request::Get(get) if (&*get.bucket, &*get.key) == (CLUSTER_BUCKET, ACCESS_KEY) => {
             return vec![RequiredPermission::cluster_wide(&[
                 Role::Operator,
@@ -56,7 +56,7 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
             &[Role::Read, Role::Write, Role::Buckets]
         }
         Request::Bucket(_) => &[Role::Buckets],
-        // Operators need the bucket list to show and alter keyspaces.
+        // Also allow operators, who need the bucket list to show and alter keyspaces.
         Request::Buckets => {
             return vec![RequiredPermission {
                 roles: &[Role::Buckets, Role::Operator],
@@ -79,7 +79,8 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
     };
     let per_bucket = request.buckets().map(|bucket| {
         if bucket.starts_with(RESERVED_PREFIX) {
-            // The cluster stores its own data in these buckets, such as the credentials.
+            // Require the `operator` role, because the cluster stores its own data, such as the
+            // credentials, in these buckets.
             RequiredPermission::cluster_wide(&[Role::Operator])
         } else {
             RequiredPermission {

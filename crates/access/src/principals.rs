@@ -55,8 +55,8 @@ impl Credential {
                  {PATTERNS_MAX} bucket patterns"
             )));
         }
-        // Principals are only needed for bucket and notification quotas, which gets and lists do
-        // not use.
+        // Do not attach the principal to gets and lists. It is needed only for bucket and
+        // notification quotas, which do not apply to those requests.
         if !matches!(request, Request::Get(_) | Request::List(_)) {
             header.principals.push(self.principal());
         }

@@ -230,8 +230,8 @@ impl AccessTable {
                 continue;
             }
             let revoked_s = ours.revoked_s.into_iter().chain(theirs.revoked_s).min();
-            // If two operators have issued a certificate with this name, every node must choose the
-            // same entry.
+            // If two operators have issued a certificate with this name, keep the newer entry. Ties
+            // are broken by content, so that every node chooses the same entry.
             if (theirs.created_s, theirs.to_json()) > (ours.created_s, ours.to_json()) {
                 *ours = theirs;
             }

@@ -1,4 +1,4 @@
-//! Tests of backups whose keyspaces were altered.
+//! Tests of restores after a keyspace's replication settings have changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -245,7 +245,8 @@ async fn a_restore_warns_if_quorums_stop_overlapping() {
             .unwrap();
         let backup = Backup::create(&old.client()).await;
         let new = Cluster::in_regions(after);
-        // The second restore finds an existing bucket, as it would after an interruption.
+        // Restore twice, so that the second run finds an existing bucket, as a resumed restore
+        // would.
         for _ in 0..2 {
             let remarks = backup.restore_remarks(&new.client()).await;
             match expected {

@@ -108,7 +108,7 @@ impl CrdtRestorer {
             progress.next_part = index;
             let current = bucket.get_crdt(key).options(majority_read()).await?;
             let present = current.as_ref().map(CrdtValue::typed);
-            let operation = match missing_part(part, present).map(|v| v.change_from(None)) {
+            let operation = match value_to_merge(part, present).map(|v| v.change_from(None)) {
                 Some(Ok(Some(operation))) => operation,
                 Some(Err(overflow)) => return Ok(Outcome::Rejected(overflow.to_string())),
                 None | Some(Ok(None)) => continue,
@@ -125,7 +125,7 @@ impl CrdtRestorer {
                 .change(key, &operation)
                 .options(options)
                 .w(Quorum::Majority);
-            // A value created by a client keeps its expiry time.
+            // Restore the expiry time only for a new key, so that an existing value keeps its own.
             if present.is_none() {
                 change = change.ttl(expiry_spec(stored.expires_ms));
             }
@@ -133,11 +133,12 @@ impl CrdtRestorer {
                 change = change.op_id(format!("{}/{index}", self.op_id)).as_retry();
             }
             change = if operation.assigns_register() || present.is_none() {
-                // This write assigns registers or the expiry time, so it must not overwrite a
-                // concurrent client update.
+                // Use compare-and-set, because assigning a register or the expiry time could
+                // overwrite a concurrent client update.
                 change.if_unchanged(current.as_ref().map(|current| current.context.clone()))
             } else {
-                // The condition makes a stale coordinator read the expiry time for the new items.
+                // Make the write conditional, so that a coordinator with stale data reads the key's
+                // current expiry time and applies it to the new items.
                 change.if_present()
             };
             let after = change.return_body().await?;
@@ -162,7 +163,7 @@ fn ignore_permission_denied<T>(result: Result<T, Error>) -> Result<Option<T>, Er
 
 /// Returns what must be merged into `present`: all counters of `value`, and any other items that
 /// `present` lacks.
-fn missing_part(value: &Value, present: Option<&Value>) -> Option<Value> {
+fn value_to_merge(value: &Value, present: Option<&Value>) -> Option<Value> {
     match (value, present) {
         (Value::Counter(_), _) | (_, None) => Some(value.clone()),
         (Value::Set(all), Some(Value::Set(present))) => {
@@ -171,7 +172,7 @@ fn missing_part(value: &Value, present: Option<&Value>) -> Option<Value> {
         (Value::Map(all), Some(Value::Map(present))) => {
             let mut missing = all.clone();
             missing.retain(|field, value| {
-                let part = missing_part(value, present.get(field));
+                let part = value_to_merge(value, present.get(field));
                 part.map(|part| *value = part).is_some()
             });
             (!missing.is_empty()).then_some(Value::Map(missing))

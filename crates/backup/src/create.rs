@@ -35,9 +35,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// too stale, and a new backup starts.
 const RESUME_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The number of attempts for a bucket's first listing once another bucket has failed. It is low
-/// because the failed bucket's retries already gave nodes time to restart, and an outage may affect
-/// thousands of buckets.
+/// The number of attempts for a bucket's first listing after an earlier bucket has failed. Few
+/// attempts suffice, because restarting nodes had time to recover during the earlier bucket's
+/// retries. More would be slow in an outage that affects thousands of buckets.
 const ATTEMPTS_AFTER_FAILURE: u32 = 3;
 
 /// Options for [`create`].
@@ -114,7 +114,8 @@ pub async fn create(
         .await?
         .filter(|unfinished| {
             let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
-            // Do not resume a backup that skipped buckets, because they may be reachable now.
+            // Resume only a backup that skipped no buckets. Otherwise, start over, because the
+            // skipped buckets may be reachable now.
             let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
             let is_same_source = unfinished.series == series && unfinished.partitions == partitions;
             age < RESUME_AGE_MAX && !options.full && is_whole && is_same_source
@@ -132,7 +133,7 @@ pub async fn create(
     };
     let manifest = unfinished.unwrap_or_else(|| {
         let last = last.filter(|last| last.partitions == partitions && !options.full);
-        new_manifest(last.map_or_else(Vec::new, |last| last.kept_runs().to_vec()))
+        new_manifest(last.map_or_else(Vec::new, |last| last.reusable_runs().to_vec()))
     });
     let write = async |manifest| {
         let source = ClusterReader {
@@ -196,7 +197,8 @@ async fn write_backup(
     mut manifest: Manifest,
 ) -> Result<(Manifest, BTreeMap<String, Error>), Error> {
     manifest.save(repository, UNFINISHED).await?;
-    // `prune` recognizes the folders of an unfinished backup by this prefix, and preserves them.
+    // Name the data folder after the manifest, so that `prune` can tell that it belongs to an
+    // unfinished backup and does not delete it.
     let folder = manifest.path(repository, DATA);
     let folder = format!("{folder}-{:08x}", rand::random::<u32>());
     let (previous, _) = manifest.runs.split_at(manifest.runs.len() - 1);
@@ -222,8 +224,8 @@ async fn write_backup(
     if !has_all_files(repository, &manifest, Some(&folder)).await? {
         return Err(damaged(&manifest.path(repository, UNFINISHED)));
     }
-    // If another backup completed first, `prune` treats the current backup as interrupted and may
-    // delete its files.
+    // Abort if a concurrent backup completed first, because `prune` then treats this backup as
+    // interrupted and may delete its files.
     let latest = Manifest::latest(repository, &manifest.cluster).await?;
     if latest.is_some_and(|latest| latest.number >= manifest.number) {
         return Err(Error::Rejected(
@@ -348,15 +350,16 @@ impl RunBuilder<'_> {
             let lacked_region = self.source.lacks_region.load(Ordering::Relaxed);
             match self.write_bucket(bucket, after).await {
                 Ok(()) => {}
-                // Keys of this bucket that are already in the runs remain there with their
-                // versions. A restore ignores them, and the next backup compares them with the
-                // cluster.
+                // Skip the unreadable bucket. Any keys already uploaded for it stay in the sorted
+                // runs: a restore ignores them, and the next backup uploads only those that have
+                // changed.
                 Err(error @ (Error::Cluster { .. } | Error::Rejected(_))) => {
                     self.manifest.buckets.pop();
                     self.manifest.missing.push(bucket.name.clone());
                     failures.insert(bucket.name.clone(), error);
-                    // A failed bucket must not lower the read quorum of other buckets, so reset
-                    // `lacks_region`. The failed bucket's remaining tasks keep the old `Arc`.
+                    // Restore the previous value of `lacks_region`, so that this bucket's failure
+                    // does not lower the read quorum of later buckets. Use a new `Arc`, because the
+                    // failed bucket's tasks may still set the old flag.
                     self.source.lacks_region = Arc::new(AtomicBool::new(lacked_region));
                 }
                 Err(error) => return Err(error),

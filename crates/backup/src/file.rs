@@ -30,7 +30,7 @@ pub(crate) struct Entry {
     pub(crate) key: String,
     /// The version of the key's content, as in a [`Listing`](quorate_protocol::Listing).
     pub(crate) version: u64,
-    /// Whether the key was deleted. Otherwise its content is in the block.
+    /// Whether this entry is a tombstone. Only live keys have a value in the block.
     pub(crate) is_deleted: bool,
 }
 
@@ -217,7 +217,8 @@ impl RunWriter {
         }
     }
 
-    /// Uploads the remaining data. Returns the files that [`RunWriter::push`] has not returned yet.
+    /// Uploads the remaining data. Returns the uploaded files, except those that earlier calls to
+    /// [`RunWriter::push`] returned.
     pub(crate) async fn finish(&mut self) -> Result<Vec<(FileInfo, KeyPosition)>, Error> {
         let mut files: Vec<_> = self.wait_for_upload().await?.into_iter().collect();
         if self.file.keys > 0 {

@@ -21,7 +21,7 @@ use crate::retries::{LARGE_VALUE_TIMEOUT, RetryState};
 use crate::target::RestoreTarget;
 use crate::write::{BackupPayload, StoredValue, expiry_spec, to_new_values};
 
-/// A value within this many milliseconds of its expiry may already have expired by a node's clock.
+/// The allowance for clock skew: a node may consider a value expired this many milliseconds early.
 const EXPIRES_SOON_MS: u64 = 60_000;
 
 const MAY_BE_INCOMPLETE: &str = "large value was modified during the restore and may be \
@@ -112,7 +112,7 @@ impl<'a> KeyRestore<'a> {
         }
         let mut retries = RetryState::default();
         let reason = loop {
-            if !drop_expired(&mut content, clock.now_ms()) {
+            if !retain_unexpired(&mut content, clock.now_ms()) {
                 return Ok(Outcome::Expired);
             }
             let error = match self.try_write(&content, clock.now_ms()).await {
@@ -121,7 +121,7 @@ impl<'a> KeyRestore<'a> {
                 Err(error) => error,
             };
             self.progress.has_written |= error.is_outcome_unknown();
-            if self.adapt_to_limits(&error)
+            if self.try_adapt_to_limits(&error)
                 || retries.wait_to_write(&error, &self.client, bucket).await
             {
                 continue;
@@ -133,7 +133,7 @@ impl<'a> KeyRestore<'a> {
                 return Err(Error::cluster(context)(error));
             }
             let siblings = content.siblings();
-            if !drop_expired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
+            if !retain_unexpired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
                 return Ok(Outcome::Expired);
             }
             if content.siblings() == siblings {
@@ -148,7 +148,7 @@ impl<'a> KeyRestore<'a> {
 
     /// Switches to oversized writes or smaller parts if that may avoid `error`. Returns whether
     /// anything changed.
-    fn adapt_to_limits(&mut self, error: &ClientError) -> bool {
+    fn try_adapt_to_limits(&mut self, error: &ClientError) -> bool {
         match (self.limits, error.rejection(), self.part_len) {
             (LimitMode::Ordinary, ..) if may_exceed_limit(error) => {
                 self.limits = LimitMode::Oversized;
@@ -204,7 +204,7 @@ impl<'a> KeyRestore<'a> {
                 let put = bucket
                     .restore(&self.key, to_new_values(values))
                     .options(options);
-                creation_outcome(put.if_absent().await)
+                to_creation_outcome(put.if_absent().await)
             }
             BackupPayload::Crdt(stored) => match (&stored.value, &self.target.crdts) {
                 (Value::Redis(value), _) => {
@@ -307,8 +307,8 @@ impl<'a> KeyRestore<'a> {
                     Value::Redis(found) if *found == slice_redis(value, 0, found.items()) => {
                         found.items()
                     }
-                    // A client has written to the key, possibly between two requests of this
-                    // restore.
+                    // A client has written to the key, possibly after only some items were
+                    // restored, so report the value as possibly incomplete.
                     _ if value.items() > 1 => {
                         return Ok(Outcome::Rejected(MAY_BE_INCOMPLETE.to_owned()));
                     }
@@ -324,7 +324,7 @@ impl<'a> KeyRestore<'a> {
                     .options(options)
                     .ttl(expiry_spec(expires_ms))
                     .if_absent();
-                if let Outcome::Present = creation_outcome(create.await)? {
+                if let Outcome::Present = to_creation_outcome(create.await)? {
                     return Ok(Outcome::Present);
                 }
             } else {
@@ -346,7 +346,7 @@ impl<'a> KeyRestore<'a> {
 }
 
 /// Converts the result of an `if_absent` write into an [`Outcome`].
-fn creation_outcome<T>(result: Result<T, ClientError>) -> Result<Outcome, ClientError> {
+fn to_creation_outcome<T>(result: Result<T, ClientError>) -> Result<Outcome, ClientError> {
     match result {
         Ok(_) => Ok(Outcome::Written),
         Err(error) if error.rejection() == Some(RejectionKind::ConditionFailed) => {
@@ -372,7 +372,7 @@ fn may_exceed_limit(error: &ClientError) -> bool {
 }
 
 /// Drops the siblings that expire by `until_ms`. Returns whether the key still has a value.
-fn drop_expired(content: &mut BackupPayload, until_ms: u64) -> bool {
+fn retain_unexpired(content: &mut BackupPayload, until_ms: u64) -> bool {
     let remains = |expires_ms: Option<u64>| expires_ms.is_none_or(|end| end > until_ms);
     match content {
         BackupPayload::Values(values) => {

@@ -25,8 +25,8 @@
 //! Like an LSM tree, a backup consists of sorted *runs*. The first run has all keys, and each later
 //! run has the keys changed or deleted since its predecessor. A new backup adds one run and shares
 //! the earlier ones with the previous backup. Once the most recent runs have grown large in total,
-//! the new run replaces them (`Manifest::kept_runs`). A backup thus needs only a few runs, and each
-//! value is re-uploaded only a few times.
+//! the new run replaces them (`Manifest::reusable_runs`). A backup thus needs only a few runs, and
+//! each value is re-uploaded only a few times.
 //!
 //! A *partial* backup lacks the buckets that could not be read ([`Manifest::missing`]). Its runs
 //! may still contain keys of those buckets. These keys are never restored, but the next backup need

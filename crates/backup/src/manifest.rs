@@ -68,8 +68,8 @@ pub struct Manifest {
     pub(crate) reached: Option<KeyPosition>,
     /// The buckets that could not be read. They are not in [`Manifest::buckets`].
     pub missing: Vec<String>,
-    /// The [series id](crate::series). Only a cluster that stores this id may add the next backup,
-    /// which excludes a cluster that has lost its data.
+    /// The [series id](crate::series). A cluster must store this id to create the next backup, so a
+    /// cluster that has lost its data cannot continue the series.
     #[serde(default)]
     pub(crate) series: Option<String>,
     /// The number of machines per region. Empty in backups written by earlier Quorate versions.
@@ -82,8 +82,8 @@ pub struct Manifest {
 pub struct BucketManifest {
     /// The bucket's name.
     pub name: String,
-    /// The properties of an explicitly created bucket. An implicit bucket has only its regions
-    /// here, if they were restricted.
+    /// The properties of an explicitly created bucket. For an implicitly created bucket, only the
+    /// region list is stored, and only if the bucket was limited to certain regions.
     pub properties: Option<Vec<(String, String)>>,
     /// The bucket's generation, which each drop increments.
     pub(crate) generation: u32,
@@ -199,7 +199,7 @@ impl Manifest {
     /// Returns the sorted runs that the next backup can reuse. A run is replaced once the later
     /// runs together outgrow it. Run sizes therefore grow geometrically towards the oldest, which
     /// keeps their number small.
-    pub(crate) fn kept_runs(&self) -> &[Run] {
+    pub(crate) fn reusable_runs(&self) -> &[Run] {
         let mut later_bytes = self.bytes();
         for (index, run) in self.runs.iter().enumerate() {
             later_bytes -= run.bytes();
@@ -435,7 +435,7 @@ mod tests {
 
     #[test]
     fn small_runs_are_replaced_by_one() {
-        let kept = |sizes: &[u64]| manifest_with_runs(sizes).kept_runs().len();
+        let kept = |sizes: &[u64]| manifest_with_runs(sizes).reusable_runs().len();
         assert_eq!(kept(&[1000]), 1);
         assert_eq!(kept(&[1000, 10]), 2);
         assert_eq!(kept(&[1000, 10, 10]), 3);

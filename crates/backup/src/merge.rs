@@ -60,8 +60,8 @@ impl RunReader {
         }
     }
 
-    /// Opens the next file once the current one is exhausted. An error includes the unreadable
-    /// file.
+    /// Opens the next file once the current one is exhausted. On failure, returns the file's
+    /// metadata together with the error.
     async fn open_next_file_if_needed(
         &mut self,
         repository: &Repository,

@@ -133,7 +133,7 @@ struct Model {
     machines: Vec<(Repository, Arc<ModelClock>)>,
     /// The current contents of the cluster.
     now: ModelSnapshot,
-    /// The earlier contents, since the last complete backup started.
+    /// Snapshots of the cluster's earlier contents, taken since the last complete backup started.
     before: Vec<ModelSnapshot>,
     /// The permitted values per key for each backup, by backup number and time.
     expected: BTreeMap<(u64, u64), Vec<ModelSnapshot>>,
@@ -254,7 +254,8 @@ impl Model {
             }
             Err(error) => {
                 assert!(fault.is_some(), "{error}");
-                // The fault may have come after the backup was complete.
+                // Check for a new backup despite the error, because the fault may have occurred
+                // after the backup completed.
                 let (backups, _) = self.catalog_and_files().await;
                 let latest = backups.latest(None).first().copied().cloned()?;
                 if !self

@@ -17,7 +17,7 @@ pub(crate) const PART_SIBLINGS_MAX: usize = 128;
 /// request's work budget.
 pub(crate) const PART_REDIS_ITEMS_MAX: usize = Budget::STEPS / Budget::STEPS_PER_ITEM / 2;
 
-/// An upper bound on the lengths and tags that encode one item, in bytes.
+/// An upper bound on the encoding overhead (length prefixes and tags) per item, in bytes.
 const ITEM_OVERHEAD: usize = 16;
 
 /// Whether a restore may need several requests for this value.
@@ -40,7 +40,8 @@ pub(crate) fn slice_redis(value: &RedisValue, start: usize, count: usize) -> Red
     }
 }
 
-/// Splits a counter, set or map into parts that add up to it, and that each fit into one operation.
+/// Splits a counter, set or map into parts that each fit into one operation. Merging all parts
+/// yields the original value.
 ///
 /// The result must depend only on the value, because a resumed restore deduplicates increments by
 /// the index of their part.

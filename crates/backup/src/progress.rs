@@ -28,7 +28,8 @@ impl Progress {
     /// Returns the estimated total number of keys, if known.
     #[must_use]
     pub fn keys_expected(&self) -> Option<u64> {
-        // There may be more keys now than in the previous backup.
+        // The estimate comes from the previous backup, so discard it once the key count has reached
+        // it.
         let expected = self.keys_expected.load(Ordering::Relaxed);
         (expected > self.keys()).then_some(expected)
     }

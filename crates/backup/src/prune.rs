@@ -14,14 +14,15 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// The grace period for a deleted backup's files, which a restore may still be reading.
 const DELETED_KEPT_MS: u64 = DAY_MS;
 
-/// Which backups to keep. For example, `24h,7d,4w` keeps every backup from the last 24 hours that
-/// have backups, and the newest backup from each of the last 7 such days and 4 such weeks. The
-/// latest backup is always kept.
+/// The retention policy for backups. For example, `24h,7d,4w` keeps all backups from the last 24
+/// hours, plus the newest backup of each of the last 7 days and 4 weeks. The latest backup is
+/// always kept.
 ///
-/// The policy counts periods that contain a backup, regardless of their age. A backup with a wrong
-/// timestamp therefore displaces at most one hour, day or week.
+/// Only hours, days and weeks that contain a backup are counted, regardless of their age. A backup
+/// with a wrong timestamp therefore displaces at most one hour, day or week.
 ///
-/// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
+/// A partial backup never displaces a complete backup, nor the latest backup of a bucket that is
+/// missing from the partial one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RetentionPolicy(Vec<(usize, u64)>);
 
@@ -57,7 +58,8 @@ impl RetentionPolicy {
     fn keep_flags_for_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
         let all_times: Vec<_> = backups.iter().map(|backup| backup.started_ms).collect();
         let mut kept = self.keep_flags_for_times(&all_times);
-        // Complete backups are kept as if there were no partial ones.
+        // Apply the policy to the complete backups alone, so that partial ones cannot displace
+        // them.
         let complete: Vec<_> = (0..backups.len())
             .filter(|index| !backups[*index].is_partial())
             .collect();
@@ -215,7 +217,8 @@ pub async fn prune(
         let cluster = path.split('/').nth(2).unwrap_or_default();
         let is_needed =
             needed.contains(&path) || in_progress.iter().any(|prefix| path.starts_with(prefix));
-        // Without a readable backup of the cluster, there is no way to tell which files are needed.
+        // Also keep the file if its cluster has no readable backup, because there is then no way to
+        // tell which files are needed.
         if is_needed || latest_number(cluster).is_none() {
             continue;
         }

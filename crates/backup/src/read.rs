@@ -90,9 +90,10 @@ impl ClusterReader {
         self.layout.regions().count() > 1 && !self.lacks_region.load(Ordering::Relaxed)
     }
 
-    /// Switches to skipping unreachable regions if `error` calls for it, and returns whether it
-    /// does. `r` is the quorum of the failed read.
-    fn continue_without_region(&self, error: &ClientError, r: Option<Quorum>) -> bool {
+    /// Falls back to skipping unreachable regions if a read with the quorum `r` failed because too
+    /// few nodes were reachable in some region. Returns whether to retry the read without those
+    /// regions.
+    fn try_skip_unreachable_regions(&self, error: &ClientError, r: Option<Quorum>) -> bool {
         let has_regions = self.layout.regions().count() > 1;
         let skips_regions = has_regions && r == Some(Quorum::Each) && is_unreachable(error);
         self.lacks_region.fetch_or(skips_regions, Ordering::Relaxed);
@@ -114,7 +115,7 @@ impl ClusterReader {
             if retries.wait(&error).await {
                 continue;
             }
-            if !self.continue_without_region(&error, options.r) {
+            if !self.try_skip_unreachable_regions(&error, options.r) {
                 return Err(Error::cluster(format!(
                     "failed to list bucket '{}'",
                     list.bucket
@@ -133,7 +134,7 @@ impl ClusterReader {
             match read.timeout(retries.read_timeout()).await {
                 Ok(entry) => return Ok(entry.map(BackupPayload::from)),
                 Err(error) if retries.wait(&error).await => {}
-                Err(error) if self.continue_without_region(&error, options.r) => {
+                Err(error) if self.try_skip_unreachable_regions(&error, options.r) => {
                     retries = RetryState::new(self.attempts);
                 }
                 Err(error) => {
@@ -217,7 +218,7 @@ impl ClusterReader {
             self.send_changes(list, partition, known, &pages).await
         };
         if let Err(error) = sent {
-            // If the receiver is gone, the backup has failed already.
+            // Ignore a send error: the receiver is only dropped after the backup has failed.
             let _ = pages.send(Err(error)).await;
         }
     }
@@ -308,7 +309,7 @@ impl ClusterReader {
             while reading.len() < GETS_IN_FLIGHT
                 && let Some((old, new)) = pairs.next()
             {
-                reading.push_back(self.key_update(bucket, old, new));
+                reading.push_back(self.compute_key_update(bucket, old, new));
             }
             let Some(item) = reading.next().await else {
                 break;
@@ -317,7 +318,7 @@ impl ClusterReader {
             bytes += item.as_ref().map_or(0, KeyUpdate::bytes);
             items.extend(item);
             if bytes >= FORWARDED_BYTES {
-                // If the receiver is gone, the backup has failed already.
+                // Ignore a send error: the receiver is only dropped after the backup has failed.
                 let _ = pages.send(Ok(std::mem::take(&mut items))).await;
                 bytes = 0;
             }
@@ -327,7 +328,7 @@ impl ClusterReader {
     }
 
     /// Chooses the action for a key by comparing the previous backup with the cluster.
-    async fn key_update(
+    async fn compute_key_update(
         &self,
         bucket: &str,
         old: Option<KeyVersion>,

@@ -207,7 +207,8 @@ impl Repository {
             Ok(read) if read.len() as u64 == length => Ok(read),
             Ok(_) => Err(damaged(path)),
             Err(error @ (Error::Damaged { .. } | Error::Timeout { .. })) => Err(error),
-            // The storage also rejects a range beyond the end of the file.
+            // Check the file size, because reading past the end of a truncated file also causes a
+            // storage error.
             Err(error) => match self.store.head(&Path::from(path)).await {
                 Ok(found) if found.size < end => Err(damaged(path)),
                 _ => Err(error),
@@ -326,8 +327,8 @@ pub fn redact_location(location: &str) -> String {
         (None, None) => location.to_owned(),
         (Some((_, host_and_path)), None) => format!("{scheme}://***@{host_and_path}"),
         (None, Some((host_and_path, _))) => format!("{scheme}://{host_and_path}?***"),
-        // With both `@` and a query, either delimiter may be part of a secret, so redact
-        // everything.
+        // Redact everything if the URL has both an `@` and a query, because either delimiter may be
+        // part of a secret.
         (Some(_), Some(_)) => format!("{scheme}://***"),
     }
 }

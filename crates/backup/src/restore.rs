@@ -348,9 +348,9 @@ fn target_names(
     Ok(names)
 }
 
-/// Merges the credentials from the latest backup that has them into the cluster's. That backup may
-/// be newer than the one being restored, and then includes more revocations. Returns its start
-/// time, or fails if it has no credentials.
+/// Merges backed-up client credentials into the cluster. Uses the latest backup that contains
+/// credentials, even if an older backup is being restored, so that later revocations apply. Returns
+/// that backup's start time, or an error if there are no credentials to restore.
 async fn restore_credentials(
     client: &Client,
     repository: &Repository,

@@ -50,8 +50,9 @@ impl RetryState {
         }
     }
 
-    /// Returns the timeout for the next read, or `None` for the client's default. A read that timed
-    /// out may be large, so it gets a longer timeout, but only once, because the node may be hung.
+    /// Returns the timeout for the next read, or `None` for the client's default. After a timeout,
+    /// one retry gets a longer timeout in case the value is large. Further retries do not, because
+    /// the node may be hung.
     pub(crate) fn read_timeout(&self) -> Option<Duration> {
         (self.timeouts == 1).then_some(LARGE_VALUE_TIMEOUT)
     }

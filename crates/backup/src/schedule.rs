@@ -26,9 +26,9 @@ const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// How long a node keeps warning after the latest backup has disappeared.
 const MISSING_WARNING_DURATION: Duration = Duration::from_secs(24 * 3600);
 
-/// The retry delays after consecutive partial backups. Once they are exhausted, the normal interval
-/// applies until a backup is complete, because a bucket may fail permanently and each retry scans
-/// all keys.
+/// The retry delays after consecutive partial backups. After the last retry, backups run at the
+/// normal interval until one is complete. Retries are limited because a bucket may fail permanently
+/// and each retry scans all keys.
 const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_secs(300),
     Duration::from_secs(600),
@@ -66,7 +66,8 @@ struct LatestBackup {
     /// If the backup is partial, the backup number at which the current streak of partial backups
     /// began.
     first_partial: Option<u64>,
-    /// The backup's age at the monotonic time `aged_at`. Its start may precede that clock's origin.
+    /// The backup's age at the monotonic time `aged_at`. An age is stored instead of a start time,
+    /// because the backup may predate the monotonic clock's origin.
     age: Duration,
     aged_at: Duration,
     looked_at: Duration,

@@ -19,8 +19,9 @@ const CREATE_ATTEMPTS_MAX: u32 = 6;
 
 /// Returns the series id for the backup after `latest`.
 ///
-/// Returns `None` if the series has no id yet and the cluster cannot store one. A cluster that
-/// rejects writes still needs its backup, and the next backup tries again.
+/// Returns `None` if the series has no id and the cluster cannot store a new one. This is not an
+/// error, so that a cluster that rejects writes is still backed up. The next backup retries storing
+/// an id.
 ///
 /// # Errors
 /// If the cluster does not store the series id of `latest`, or the id cannot be read.

@@ -27,7 +27,7 @@ pub(crate) fn machines_per_region(layout: &Layout) -> BTreeMap<String, usize> {
         .collect()
 }
 
-/// Returns the value that [`BucketDescription::properties`] expresses by omitting a property.
+/// Returns the implied value of a property that [`BucketDescription::properties`] omits.
 fn omitted_value(name: &str) -> &'static str {
     match name {
         "consistency" => "eventual",
@@ -43,7 +43,8 @@ pub(crate) fn describe_differences(
     bucket: &BucketDescription,
 ) -> Option<String> {
     let current = bucket_properties(bucket);
-    // Backups and exports list all properties, but other import files may list only some.
+    // Check whether the property list is complete. Backups and exports list all properties, but
+    // other import files may list only some.
     let is_complete = ["kind", "n", "r", "w"]
         .iter()
         .all(|name| property(saved, name).is_some());
@@ -62,8 +63,8 @@ pub(crate) fn describe_differences(
     (!changes.is_empty()).then(|| changes.join(", "))
 }
 
-/// Returns a warning if the read and write quorums overlapped at the time of the backup, but do not
-/// in `bucket`, now or once each region has `n` machines.
+/// Returns a warning if `bucket` has lost the read/write quorum overlap that it had in the backup.
+/// Checks both the current cluster and one with `n` machines per region.
 pub(crate) fn overlap_warning(
     saved: &[(String, String)],
     saved_machines: &BTreeMap<String, usize>,

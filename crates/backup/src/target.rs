@@ -61,7 +61,7 @@ impl RestoreTarget {
         for remark in [remark, overlap, home].into_iter().flatten() {
             remarks.push(remark);
         }
-        // Another client may have created the bucket first.
+        // Check the consistency again, in case another client created the bucket concurrently.
         check_consistency(client, bucket, name).await?;
         let crdts = CrdtRestorer::begin(client, manifest, &description, continues, now_ms)
             .await
@@ -113,9 +113,9 @@ async fn create_target(
     }
 }
 
-/// Returns a notice if the bucket's home region differs from the backup's, with a hint on moving it
-/// back if the bucket has replicas in the old home region. The restore does not change the home
-/// region, because that is a layout change and affects other buckets.
+/// Returns a notice if the bucket's home region differs from the one in the backup. If the bucket
+/// has replicas in the old home region, the notice explains how to switch back. A restore never
+/// changes the home region itself, because that layout change would affect other buckets.
 fn home_remark(
     client: &Client,
     bucket: &BucketManifest,

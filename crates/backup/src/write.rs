@@ -268,7 +268,8 @@ pub async fn change_crdt(
             change = change.op_id(id.finalize().to_hex().as_str()).as_retry();
         }
         let mut result = change.clone().await;
-        // Concurrent updates may have grown the exported value beyond its limits.
+        // On a conflict, retry with `allow_oversized`, because concurrent updates may have grown
+        // the exported value beyond the size limits.
         if is_rejected(&result, RejectionKind::Conflict) {
             let options = Options {
                 allow_oversized: true,
@@ -325,9 +326,9 @@ pub(crate) async fn describe(client: &Client, name: &str) -> Result<BucketDescri
     client.bucket(name).manage(BucketAction::Show).await
 }
 
-/// Returns the action that creates a backed-up or exported bucket. The bucket keeps its region list
-/// even if the cluster lacks some of those regions, and rejoins its keyspace even if the keyspace
-/// now has a different `n` or fewer regions.
+/// Returns the action that recreates a backed-up or exported bucket. The bucket keeps its region
+/// list, even if some of the regions are missing from the cluster. It also rejoins its keyspace,
+/// even if the keyspace now has a different `n` or fewer regions.
 fn create_action(changes: PropertyChanges) -> BucketAction {
     if changes.regions.is_some() || changes.keyspace.is_some() {
         BucketAction::Restore(changes)
@@ -336,8 +337,8 @@ fn create_action(changes: PropertyChanges) -> BucketAction {
     }
 }
 
-/// The hint for a backed-up or exported bucket whose replicas cannot be placed in this cluster. It
-/// is a sentence fragment that includes the command to create the bucket.
+/// Returns the hint to show if this cluster cannot place the replicas of a backed-up or exported
+/// bucket. The hint is a sentence fragment that includes the command to create the bucket.
 #[must_use]
 pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> String {
     let keyspace_flag = property(properties, "keyspace").map_or(String::new(), |keyspace| {
@@ -442,7 +443,7 @@ pub(crate) async fn prepare_bucket(
         match client.bucket(name).manage(create_action(changes)).await {
             Ok(created) => return Ok(PreparedBucket::created(created, properties)),
             Err(error) => {
-                // Another client may have created the bucket in the meantime.
+                // Read the bucket again, in case another client created it concurrently.
                 existing = describe(client, name).await?;
                 if !existing.created {
                     let error = with_keyspace_hint(error, name, properties);
@@ -455,8 +456,9 @@ pub(crate) async fn prepare_bucket(
     Ok(PreparedBucket::existing(existing, properties))
 }
 
-/// Creates a bucket with the default properties if it rejects writes, because it was dropped or
-/// automatic creation is disabled. Compares it with the `defaults` of the backed-up cluster.
+/// Creates the bucket with default properties if it currently rejects writes, which happens after a
+/// drop or if automatic creation is disabled. Compares the bucket's properties with `defaults`, the
+/// default properties of the backed-up cluster.
 ///
 /// # Errors
 /// If a client request fails.
@@ -523,9 +525,11 @@ fn relaxed_properties<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a
     attempts
 }
 
-/// Creates a bucket with relaxed properties after the cluster rejected the original ones, or falls
-/// back to an implicit bucket. The fallback requires the right kind. It is not allowed for a bucket
-/// with a region list, whose data must not leave those regions, or for a linearizable bucket.
+/// Creates a bucket with relaxed properties after the cluster rejected the original ones.
+///
+/// If that fails too, falls back to an implicitly created bucket, provided that its kind matches.
+/// There is no fallback for a linearizable bucket, or for a bucket whose data must stay within a
+/// region list.
 async fn create_with_relaxed_properties(
     client: &Client,
     missing: &BucketDescription,

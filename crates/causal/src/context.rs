@@ -138,7 +138,8 @@ impl ContextKey {
         if head_and_body[1..5] != self.id {
             return Err(ContextError::Foreign);
         }
-        // Compare in constant time. `blake3::Hash` does that too, but the MAC is a truncated hash.
+        // Compare the MACs in constant time. `blake3::Hash` has such a comparison, but cannot hold
+        // a truncated MAC.
         let expected = self.mac(bucket.as_ref(), key, head_and_body);
         let differing = expected.iter().zip(mac).fold(0, |d, (a, b)| d | (a ^ b));
         if differing != 0 {

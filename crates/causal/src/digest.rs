@@ -17,7 +17,7 @@ impl Digest {
         Digest([0; 16])
     }
 
-    /// Adjusts a record's digest for the case that the values with these dots have no payload.
+    /// Returns this digest, adjusted to record that the values with these dots have no payload.
     #[must_use]
     pub fn without_payloads(self, dots: &DotSet) -> Self {
         if dots.is_empty() {

@@ -139,8 +139,8 @@ impl IntervalSet {
             }
             return shrank;
         }
-        // Walk through both sets once. Removing many intervals one by one would move the remaining
-        // ones each time.
+        // Subtract in a single pass over both sets. Removing the intervals one by one would shift
+        // the rest of the vector each time.
         let mut remaining = IntervalSet::default();
         let mut removed = other.iter().peekable();
         for (mut first, last) in self.iter() {

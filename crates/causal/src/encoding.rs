@@ -350,7 +350,7 @@ fn put_dots(out: &mut BytesMut, dots: &DotSet) {
 }
 
 /// Builds a dot range from a dot and the number of counters that the range covers `before` the dot.
-fn checked_range(dot: Dot, before: u64) -> Result<DotRange, DecodeError> {
+fn build_dot_range(dot: Dot, before: u64) -> Result<DotRange, DecodeError> {
     let after = dot
         .counter
         .checked_sub(1)
@@ -451,7 +451,7 @@ impl<'a> Reader<'a> {
         let actor = self.actor()?;
         let counter = self.varint()?;
         let before = self.varint()?;
-        checked_range(Dot { actor, counter }, before)
+        build_dot_range(Dot { actor, counter }, before)
     }
 
     /// Reads the format of a record.
@@ -463,8 +463,8 @@ impl<'a> Reader<'a> {
         let format = self.format()?;
         let has_expiries = matches!(format, WITH_EXPIRIES | MANY_WITH_EXPIRIES);
         let headers = match format {
-            PLAIN | WITH_EXPIRIES => self.plain_headers(has_expiries)?,
-            MANY | MANY_WITH_EXPIRIES => self.run_length_headers(has_expiries)?,
+            PLAIN | WITH_EXPIRIES => self.read_plain_headers(has_expiries)?,
+            MANY | MANY_WITH_EXPIRIES => self.read_run_length_headers(has_expiries)?,
             format => return Err(DecodeError::Format(format)),
         };
         if has_expiries && !headers.iter().any(|h| h.expiry.ever_had_ttl()) {
@@ -475,7 +475,10 @@ impl<'a> Reader<'a> {
         Ok(headers)
     }
 
-    fn plain_headers(&mut self, has_expiries: bool) -> Result<Vec<SiblingHeader>, DecodeError> {
+    fn read_plain_headers(
+        &mut self,
+        has_expiries: bool,
+    ) -> Result<Vec<SiblingHeader>, DecodeError> {
         let count = self.count(19)?;
         let mut headers: Vec<SiblingHeader> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -514,7 +517,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a payload length and a run-length encoded expiry. `time` is the previous sibling's
     /// expiry time.
-    fn len_and_expiry(&mut self, time: ExpiryTime) -> Result<(u64, Expiry), DecodeError> {
+    fn read_len_and_expiry(&mut self, time: ExpiryTime) -> Result<(u64, Expiry), DecodeError> {
         let tagged = self.varint()?;
         let len = tagged / 2;
         let is_explicit = tagged % 2 == 1;
@@ -540,7 +543,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn run_length_headers(
+    fn read_run_length_headers(
         &mut self,
         has_expiries: bool,
     ) -> Result<Vec<SiblingHeader>, DecodeError> {
@@ -570,9 +573,9 @@ impl<'a> Reader<'a> {
                     .checked_add(increment)
                     .filter(|counter| *counter > previous)
                     .ok_or(DecodeError::NotCanonical("dots out of order"))?;
-                let range = checked_range(Dot { actor, counter }, before)?;
+                let range = build_dot_range(Dot { actor, counter }, before)?;
                 let (len, expiry) = if has_expiries {
-                    self.len_and_expiry(time)?
+                    self.read_len_and_expiry(time)?
                 } else {
                     (self.varint()?, Expiry::default())
                 };

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-/// The minimum amount by which a deadline must move forward to count as a shortening. Nodes compute
-/// deadlines with their own clocks, so two nearly simultaneous, equal extensions may differ by this
-/// much.
+/// A new deadline counts as a shortening only if it is at least this much earlier than the current
+/// one. Nodes compute deadlines with their own clocks, so the same extension may yield slightly
+/// different deadlines on two nodes.
 const SHORTENING_MIN_MS: u64 = 100;
 
 /// The deadline of a value that does not expire.
@@ -67,10 +67,11 @@ impl ExpiryTime {
         }
     }
 
-    /// Creates an incarnation id from a number of at least 1. An incarnation id distinguishes
-    /// successive CRDT values of one key, and is normally the value's first expiry time. A numbered
-    /// id has no deadline, so the value expires only if its record stores an expiry time in a
-    /// separate [sibling](crate::Sibling::is_expiry).
+    /// Creates an incarnation id from `number`, which must be at least 1.
+    ///
+    /// An incarnation id distinguishes successive CRDT values of one key. It is normally the
+    /// value's first expiry time. A numbered id contains no deadline, so the value expires only if
+    /// its record stores an expiry time in a separate [sibling](crate::Sibling::is_expiry).
     #[must_use]
     pub fn numbered(number: u64) -> Self {
         ExpiryTime {
@@ -90,7 +91,7 @@ impl ExpiryTime {
     /// lowest numbered id that is not `used`. See
     /// [`Sibling::value_name`](crate::Sibling::value_name).
     #[must_use]
-    pub fn first_unused_name(used: impl Fn(ExpiryTime) -> bool) -> Self {
+    pub fn first_unused_incarnation_id(used: impl Fn(ExpiryTime) -> bool) -> Self {
         let mut names = (1..).map(ExpiryTime::numbered);
         let unused = names.find(|name| !used(*name));
         unused.expect("a record has fewer values")
@@ -101,8 +102,8 @@ impl ExpiryTime {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Expiry {
     pub(crate) time: ExpiryTime,
-    /// For a sibling that stores a CRDT's expiry time: the incarnation id of that CRDT, which the
-    /// CRDT's items store too.
+    /// The incarnation id of the CRDT whose expiry time this sibling stores, if it stores one. The
+    /// CRDT's items carry the same id.
     pub(crate) name: ExpiryTime,
     /// For a sibling that stores a CRDT's expiry time: when the CRDT first got a TTL, in
     /// milliseconds since the Unix epoch. 0 for other siblings.

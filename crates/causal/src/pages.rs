@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Actor, DecodeError, Dot, DotSet, DotView, IntervalSet, Reader};
 
-/// The default size above which a page is split, in bytes. A node rewrites a page for each dot that
-/// it adds, so with larger pages, replicating a key would write more bytes than a put does. Smaller
-/// pages would raise the memory cost per gap, which is currently about four bytes.
+/// The default page size limit, in bytes. A page that exceeds it is split.
+///
+/// A node rewrites a page for each dot that it adds, so larger pages would make replicating a key
+/// write more bytes than a put does. Smaller pages would raise the memory cost per gap, which is
+/// currently about four bytes.
 pub const PAGE_BYTES_MAX: usize = 80;
 
 /// Identifies a page by its actor and its first counter. An actor's first page uses counter 0.

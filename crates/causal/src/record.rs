@@ -93,15 +93,15 @@ impl Sibling {
 /// The design follows dotted version vectors (Preguiça et al., 2010), but with *exact* contexts: a
 /// put removes only the dots that its client had read.
 ///
-/// A record may be [self-contained](Record::is_self_contained). The result of a merge is
-/// self-contained only if it has the same dots as an input that is.
+/// A record may be [self-contained](Record::is_self_contained). A merged record is self-contained
+/// only if it has the same dots as a self-contained input.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Record {
     /// The live values in ascending dot order, without duplicates. Invariant: no dot of a live
     /// value is in `tombstones`.
     live: Vec<Sibling>,
     tombstones: DotSet,
-    /// See [`Record::is_self_contained`]. Invariant: only set if the record has both values and
+    /// See [`Record::is_self_contained`]. Invariant: set only if the record has both values and
     /// tombstones.
     is_self_contained: bool,
 }
@@ -115,13 +115,13 @@ pub struct MergeOutcome {
     pub removed: Vec<Dot>,
     /// Whether the record gained tombstones.
     pub gained_tombstones: bool,
-    /// Whether an existing sibling got a new expiry time or had its data restored, or the record
-    /// became self-contained. A sibling's dot range never changes in a merge between correct
-    /// replicas.
+    /// Whether the merge updated existing state in place: it changed a sibling's expiry time,
+    /// restored a sibling's data, or made the record self-contained. Between correct replicas, a
+    /// merge never changes a sibling's dot range.
     pub altered: bool,
-    /// The dots of incoming values that were rejected, because this replica has already seen them
-    /// and they are no longer live here. They are either delayed duplicates of removed values, or
-    /// values that this replica has lost. Ascending, and only set by [`Record::admit`].
+    /// The dots of rejected incoming values, in ascending order. A value is rejected if this
+    /// replica has seen its dot but no longer stores it, because it was removed or lost. Only
+    /// [`Record::admit`] fills this list.
     pub already_seen: Vec<Dot>,
 }
 
@@ -181,9 +181,9 @@ impl Record {
         self
     }
 
-    /// Whether the write that created the record's values also carried all of the record's
-    /// tombstones. Every replica with the same values then has the tombstones too, or has purged
-    /// them, so they need no garbage collection (rule R14).
+    /// Whether the record's values and all its tombstones came from a single write. In that case,
+    /// every replica that has the values also received the tombstones, so the tombstones need no
+    /// garbage collection (rule R14).
     #[must_use]
     pub fn is_self_contained(&self) -> bool {
         self.is_self_contained
@@ -434,10 +434,10 @@ impl Record {
     /// Purges tombstones that every replica has confirmed. Returns whether this record had any of
     /// them.
     ///
-    /// An interval can contain counters of other keys. Only its last counter certainly belongs to
-    /// this key, and replicas add only that counter to their clocks. So an interval is shortened
-    /// only at its start. Otherwise, a replica could add another key's counter to its clock, and
-    /// reject that key's value when it arrives.
+    /// A tombstone interval is trimmed only at its start, so that its last counter is preserved.
+    /// Replicas add that counter to their dot clocks, because it is the only one that certainly
+    /// belongs to this key. If an interval ended at another key's counter, a replica could later
+    /// reject that key's value as already seen.
     pub fn purge(&mut self, confirmed: &DotSet) -> bool {
         let mut purged = DotSet::new();
         for (actor, intervals) in self.tombstones.iter() {
@@ -498,7 +498,7 @@ impl Record {
                 }
             }
         }
-        // The new siblings were appended, so the vector may no longer be sorted by dot.
+        // Restore the dot order if appending the new siblings broke it.
         let is_sorted = |s: &[Sibling]| s.is_sorted_by(|a, b| a.range.dot < b.range.dot);
         if is_sorted(&self.live[known.saturating_sub(1)..]) {
             return;
@@ -562,8 +562,8 @@ impl Record {
         }
     }
 
-    /// Returns the siblings and tombstones that `other` lacks, including siblings for which `other`
-    /// has a different expiry time or has deleted the data.
+    /// Returns the siblings and tombstones that `other` lacks. A sibling is also included if its
+    /// copy in `other` has a different expiry time or no data.
     #[must_use]
     pub fn missing_in(&self, other: &Record) -> Record {
         let live = other
@@ -577,10 +577,12 @@ impl Record {
         Record::from_sorted(live, other.tombstones.uncovered(&self.tombstones))
     }
 
-    /// Returns the read repair for a replica whose reply was `stale`. `self` is the merge of all
-    /// `replies`, and the repair has everything in it that the replica [lacks](Record::missing_in).
-    /// A value from a self-contained reply comes with all tombstones of that reply, because the
-    /// replica may lose some of them before the repair arrives (rule R14).
+    /// Returns the read repair for the replica that replied with the record `stale`. `self` must be
+    /// the merge of all `replies`.
+    ///
+    /// The repair contains everything that the replica [lacks](Record::missing_in). If it contains
+    /// a value from a self-contained reply, it also contains all tombstones of that reply, because
+    /// the replica may lose some of them before the repair arrives (rule R14).
     #[must_use]
     pub fn read_repair_for<'a>(
         &self,

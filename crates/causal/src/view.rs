@@ -47,8 +47,8 @@ pub trait DotView: fmt::Debug {
         both
     }
 
-    /// Returns the intervals of `dots` that this set does not fully cover. They are returned whole,
-    /// because one interval may span millions of gaps.
+    /// Returns the intervals of `dots` that this set does not fully cover. A partly covered
+    /// interval is returned whole, because splitting it could produce millions of pieces.
     fn uncovered(&self, dots: &DotSet) -> DotSet {
         let mut rest = DotSet::new();
         for (actor, intervals) in dots.iter() {

@@ -55,7 +55,10 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
         ["access", "create"] | ["certificates", "issue"] if flags.has("buckets") => {
             let roles = matches.get_many::<Role>("roles");
             if roles.is_some_and(|mut roles| roles.all(|role| *role == Role::Metrics)) {
-                return Err(no_effect("--bucket", "the metrics role is cluster-wide"));
+                return Err(ignored_flag_error(
+                    "--bucket",
+                    "the metrics role is cluster-wide",
+                ));
             }
             Ok(())
         }
@@ -75,14 +78,17 @@ impl Flags<'_> {
     /// Rejects any of these arguments that was passed. Each id must match its flag's long name.
     fn reject(&self, ids: &[&str], reason: &str) -> Result<(), Failure> {
         match ids.iter().find(|id| self.has(id)) {
-            Some(id) => Err(no_effect(&format!("--{}", id.replace('_', "-")), reason)),
+            Some(id) => Err(ignored_flag_error(
+                &format!("--{}", id.replace('_', "-")),
+                reason,
+            )),
             None => Ok(()),
         }
     }
 
     fn reject_json(&self, reason: &str) -> Result<(), Failure> {
         if self.0.get_one("output") == Some(&Format::Json) {
-            return Err(no_effect("-o json", reason));
+            return Err(ignored_flag_error("-o json", reason));
         }
         Ok(())
     }
@@ -90,13 +96,13 @@ impl Flags<'_> {
     fn reject_connection(&self) -> Result<(), Failure> {
         let reason = "this command does not connect to the cluster";
         if self.has("endpoints") {
-            return Err(no_effect("--endpoint", reason));
+            return Err(ignored_flag_error("--endpoint", reason));
         }
         self.reject(&["client_region"], reason)
     }
 }
 
-fn no_effect(flag: &str, reason: &str) -> Failure {
+fn ignored_flag_error(flag: &str, reason: &str) -> Failure {
     Failure::Usage(format!("{flag} has no effect: {reason}; remove the flag"))
 }
 

@@ -9,9 +9,9 @@ use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::output::{self, Format};
 
-/// Prints a request's trace where needed, and returns it with the result for inclusion in JSON
-/// output. In table format, the trace goes to standard error immediately. In JSON format, a failed
-/// request has no result to embed the trace in, so it is printed as a separate document.
+/// Returns a request's result together with its trace, for inclusion in JSON output. In table
+/// format, also prints the trace to standard error. In JSON format, prints the trace as a separate
+/// document if the request failed.
 ///
 /// # Errors
 /// Returns the request's own error.

@@ -31,7 +31,7 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
 struct SanitizedStderr;
 
 impl Write for SanitizedStderr {
-    /// The subscriber passes one whole event per call.
+    /// Writes one event. The subscriber passes a whole event per call.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let line = redact(String::from_utf8_lossy(event).trim_end())
             .replace('\n', "\\n")
@@ -94,7 +94,7 @@ fn parse_filter(filter: &str) -> Result<Targets, Failure> {
         let is_target_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':');
         let is_valid =
             target.is_none_or(|name| !name.is_empty() && name.chars().all(is_target_char));
-        // `LevelFilter`'s parser also accepts numbers and the empty string, which we reject.
+        // Require a word, because `LevelFilter`'s parser also accepts numbers and the empty string.
         let is_word = !level.is_empty() && level.chars().all(|c| c.is_ascii_alphabetic());
         targets = match (target, level.parse::<LevelFilter>()) {
             (Some(target), Ok(level)) if is_valid && is_word => targets.with_target(target, level),

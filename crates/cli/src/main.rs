@@ -40,7 +40,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Disables transparent huge pages for this process. Linux would otherwise merge pages that the
 /// allocator has released into huge pages, making them resident again. See decision 41.
 fn disable_huge_pages() {
-    // If a sandbox denies this, the process only uses more memory.
+    // Ignore errors. If a sandbox denies the call, the process merely uses more memory.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
@@ -187,8 +187,8 @@ fn run() -> Result<(), Failure> {
         logging::start(filter, format)?;
     }
     let is_service = matches!(cli.command, Command::Server(_) | Command::Gateway(_));
-    // Other commands write to standard error synchronously, so that no lines are dropped while a
-    // pager blocks.
+    // Use the lossy log queue only for long-running services. Other commands write to standard
+    // error synchronously, so that no lines are dropped while a pager blocks.
     if is_service || matches!(cli.command, Command::Dev(_)) {
         LogQueue::install();
     }

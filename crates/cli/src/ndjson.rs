@@ -14,8 +14,8 @@
 //! sets and maps have a type, a value in the format of `GET …/crdt/K`, and optionally `expires`. A
 //! line with `properties` describes the bucket itself, and precedes the bucket's keys.
 //!
-//! All future versions can read this format. They may add fields and types, but write them only
-//! where they are used. An import rejects unknown fields, because they may be typos.
+//! All future versions can read this format. They may add fields and types, but write those only
+//! for data that needs them. An import rejects unknown fields, because they may be typos.
 
 use std::collections::BTreeMap;
 use std::fmt;

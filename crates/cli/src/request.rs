@@ -82,8 +82,8 @@ impl KeyArgs {
                 (request.await, None)
             })
         })?;
-        // Every CRDT kind supports deletes, so the node cannot know which kind to suggest in the
-        // error.
+        // Put the expected bucket kind into the error. The node cannot infer it from a delete,
+        // because every CRDT kind supports deletes.
         if let Some(kind) = self.expected_kind
             && let Err(Error::Rejected { rejection, .. }) = &mut result
             && let Rejection::BucketMismatch(mismatch) = rejection

@@ -57,8 +57,8 @@ pub struct BatchRequest {
 }
 
 impl BatchRequest {
-    /// Adds a write. Set quorums, `sloppy` and the timeout on the batch; on a write they are an
-    /// error.
+    /// Adds a write to the batch. Set quorums, `sloppy` and the timeout on the batch itself.
+    /// Setting them on an individual write is an error.
     pub fn write(mut self, write: impl BatchOperation) -> Self {
         match write.into_write() {
             Ok(write) => self.builder.request.keys.extend(write.keys),

@@ -233,8 +233,8 @@ impl EnsureBucketRequest {
     /// Sets whether an update may succeed while other regions are unreachable. Defaults to `false`,
     /// because a concurrent change in such a region can undo the update.
     ///
-    /// A bucket that was ever dropped, or has a non-default kind, consistency, group separator or
-    /// keyspace, always needs all regions.
+    /// An update always requires all regions if the bucket was ever dropped, or if it has a
+    /// non-default kind, consistency, group separator or keyspace.
     pub fn skip_unreachable_regions(mut self, skip: bool) -> Self {
         self.builder.mark_set("skip_unreachable_regions");
         self.builder.request.skip_unreachable_regions = skip;
@@ -323,9 +323,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Any write error. [`RejectionKind::Conflict`](crate::RejectionKind::Conflict) if the bucket
-    /// was created or has keys, and differs in kind, consistency, group separator, keyspace, `n` or
-    /// regions.
+    /// Any write error. [`RejectionKind::Conflict`](crate::RejectionKind::Conflict) if the request
+    /// would change the kind, consistency, group separator, keyspace, `n` or regions of an existing
+    /// bucket. A bucket exists once it has been created or contains keys.
     #[doc(alias("create_bucket", "update_bucket"))]
     pub fn ensure_bucket(&self, name: impl Into<String>) -> EnsureBucketRequest {
         EnsureBucketRequest {

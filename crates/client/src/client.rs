@@ -21,8 +21,8 @@ use crate::session::Session;
 
 /// The percentage of reads that may be hedged. Nodes apply the same limit to their own hedges.
 const HEDGES_PERCENT: u64 = 10;
-/// The burst size of the hedge budget, also the same as on nodes. Reads sent to a stopped node
-/// consume hedges until that node is marked unresponsive.
+/// The burst size of the hedge budget, the same as on nodes. It covers the reads that are sent to a
+/// stopped node before that node is marked unresponsive.
 const HEDGES_BURST: u64 = 32;
 
 /// The percentage of requests that may be retried.
@@ -161,7 +161,7 @@ impl ClusterView {
 }
 
 impl Client {
-    /// Creates a client. `first` is the first node that responded to it.
+    /// Creates a client. `first` is the node that responded first while connecting.
     pub(crate) fn new(
         transport: Transport,
         endpoints: Vec<String>,

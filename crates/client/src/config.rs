@@ -48,8 +48,9 @@ pub struct ClientConfig {
     /// Whether to fail over to the nearest other region while the local one is down. Defaults to
     /// `true`.
     ///
-    /// Disable failover if it must never cause a read to miss a write, or if you use locks with
-    /// `local_conditions`. Disabling it requires `region`, unless all endpoints are in one region.
+    /// Another region may lack recent writes, so disable failover if such stale reads are
+    /// unacceptable, or if you use locks with `local_conditions`. Without failover, `region` must
+    /// be set, unless all endpoints are in one region.
     #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
     pub region_failover: bool,
     /// Node URLs for clients of the HTTP API. The Rust client ignores them.
@@ -117,7 +118,7 @@ impl fmt::Debug for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Pem::File(path) => path.fmt(f),
-            // The text may be a private key.
+            // Do not print the text, because it may be a private key.
             Pem::Text(_) => f.write_str("(text)"),
         }
     }
@@ -266,7 +267,8 @@ impl ClientConfig {
                  client.toml from `quorate init`"
                     .into()
             } else if text.contains("PRIVATE KEY") {
-                // The full error quotes the offending line, which may contain the private key.
+                // Report only the message, because the full error quotes the offending line, which
+                // may contain the private key.
                 error.message().to_owned()
             } else {
                 error.to_string()

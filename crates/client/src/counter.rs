@@ -79,8 +79,8 @@ fn decode_counter(value: Option<Value>) -> Result<i64, String> {
 /// Each request has an operation id, which its clones share, so a retried increment is applied only
 /// once. After an unknown outcome, the client retries until the timeout, unless the increment has a
 /// [`ttl`](Self::ttl). If the outcome remains unknown, send a clone with
-/// [`as_retry`](Self::as_retry). A new request could be applied twice, and so could a clone without
-/// `as_retry` after a node failure.
+/// [`as_retry`](Self::as_retry). Retrying with a new request could apply the increment twice. After
+/// a node failure, so could a clone without `as_retry`.
 ///
 /// In a linearizable bucket, a lost response always yields an unknown outcome, because a retry may
 /// return a later value.
@@ -148,7 +148,8 @@ impl IncrementRequest {
         let deadline = deadline(builder.timeout);
         let output = CrdtUpdateRequest { builder }.return_body().run().await;
         if matches!(output.result, Ok(None)) {
-            // Another client has deleted the counter.
+            // The write returned no value because another client deleted the counter, so read the
+            // current total.
             let read = counter.get().options(read_back_options(options));
             let total = read.timeout(remaining(deadline)).await;
             return output.and_then(|_| total.map_err(wrap_read_back_error));

@@ -52,7 +52,8 @@ impl CrdtUpdateRequest {
         let deadline = deadline(self.builder.timeout);
         let output = self.builder.send_write().await;
         if options.return_body && matches!(output.result, Ok(KeyResponse::Written { .. })) {
-            // The coordinator could not return the new value, for example because it is recovering.
+            // Read the new value separately, because the coordinator could not return it (for
+            // example, while recovering).
             let read = bucket.get_crdt(key).options(read_back_options(options));
             let value = read.timeout(remaining(deadline)).await;
             return output.and_then(|_| value.map_err(wrap_read_back_error));
@@ -79,7 +80,8 @@ pub(crate) fn read_back_options(write: Options) -> Options {
     }
 }
 
-/// Wraps a failure to read the new value, so that the applied write does not look safe to repeat.
+/// Wraps an error from reading back the new value. The write itself was applied, so the error must
+/// not suggest that a retry is safe.
 pub(crate) fn wrap_read_back_error(error: Error) -> Error {
     Error::UnexpectedResponse {
         node: "the node".to_owned(),

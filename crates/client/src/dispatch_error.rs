@@ -55,7 +55,8 @@ impl From<DialError> for DispatchError {
             DialError::Unreachable { .. }
             | DialError::Busy { .. }
             | DialError::Handshake { .. }
-            // DNS may still return the node's address from before a restart.
+            // A wrong identity is retryable, because DNS may still return the node's address from
+            // before a restart.
             | DialError::WrongIdentity { .. } => true,
             DialError::PeerCertificate { .. }
             | DialError::OurCertificate { .. }
@@ -77,7 +78,8 @@ impl From<DialError> for DispatchError {
 impl From<ResolveError> for DispatchError {
     fn from(error: ResolveError) -> Self {
         DispatchError {
-            // The system resolver does not distinguish a lookup failure from a nonexistent name.
+            // Treat an unknown name as retryable, because the system resolver reports temporary
+            // lookup failures in the same way.
             is_retryable: matches!(error, ResolveError::Unknown { .. }),
             reason: error.to_string(),
             revocation: None,

@@ -202,7 +202,8 @@ impl Error {
     /// Builds the error for a request that could not be sent, from the failure at each node.
     pub(crate) fn unreachable(tried: Vec<DispatchError>) -> Error {
         Error::Unreachable {
-            // If there was no node to try, a newer layout may provide one.
+            // An empty list of attempts is also retryable, because a newer layout may provide a
+            // node to try.
             is_retryable: tried.is_empty() || tried.iter().any(|error| error.is_retryable),
             revocation: tried.iter().find_map(|error| error.revocation.clone()),
             tried: tried.into_iter().map(|error| error.reason).collect(),
@@ -277,8 +278,8 @@ impl Error {
         }
     }
 
-    /// Returns the message for interfaces other than the Rust API. If a node reported the error,
-    /// the message ends with `hint`, or else with the protocol's default hint.
+    /// Returns the error message for interfaces other than the Rust API. For errors reported by a
+    /// node, the message ends with `hint`, or with the protocol's default hint if `hint` is `None`.
     #[doc(hidden)]
     #[must_use]
     pub fn message(&self, hint: Option<&str>) -> String {
@@ -306,7 +307,8 @@ impl Error {
 
 fn unreachable_text(tried: &[String], revocation: Option<&str>) -> String {
     match revocation {
-        // Every node reports the same revocation, and other failures no longer matter.
+        // Report only the revocation, because it applies to every node and makes the other failures
+        // irrelevant.
         Some(message) => message.to_owned(),
         None if tried.is_empty() => "no node reachable (request not sent)".to_owned(),
         None => format!("no node reachable (request not sent): {}", tried.join("; ")),

@@ -133,7 +133,8 @@ impl Client {
                         write: request.is_write(),
                     }),
                 },
-                // The request had no effect, and the nodes will soon receive the missing writes.
+                // Retry after a pause. The request had no effect, and the nodes will soon catch up
+                // with the session's writes.
                 Err(Error::Rejected {
                     rejection: Rejection::SessionNotSatisfied,
                     ..
@@ -233,8 +234,8 @@ impl Client {
                         || regions.has_failed_over_from(&progress.region)
                 };
                 let refresh = tokio::spawn(async move { client.refresh_layout(version).await });
-                // The refresh may also reach a node that was not a candidate, but can forward the
-                // request.
+                // Retry if the refresh found a newer layout or another reachable node, since any
+                // node can forward the request.
                 if let Ok(Ok(is_newer)) = timeout_at(deadline, refresh).await
                     && (is_newer || has_other_contact())
                 {
@@ -265,7 +266,7 @@ impl Client {
         let connections: Vec<_> = view
             .links
             .values()
-            .filter_map(|link| link.open_connection())
+            .filter_map(|link| link.current_connection())
             .collect();
         for connection in connections {
             let send_result = connection.send(Header::default(), Request::Describe);
@@ -309,14 +310,15 @@ impl Client {
         }
     }
 
-    /// Dials a request's preferred node in the background, if it is not connected yet. The current
-    /// request may go to an already connected node, but later ones can use the preferred node.
+    /// Dials a request's preferred node in the background, unless it is connected. The current
+    /// request does not wait for the dial and may use another node, but later requests can use the
+    /// preferred one.
     fn preconnect(&self, link: &Arc<Link>) {
         if link.status() == LinkStatus::Untried && !link.is_being_dialled() {
             let link = link.clone();
             let transport = self.shared.transport.clone();
             tokio::spawn(async move {
-                // The link itself records a failed dial.
+                // Ignore a dial error here, because the link records it.
                 let _ = link.connect(&transport).await;
             });
         }

@@ -51,7 +51,7 @@ impl Client {
         let mut regions = self.shared.regions();
         let result = update(&mut regions);
         let events = regions.take_events();
-        let starts_ticking = regions.start_ticking();
+        let starts_ticking = regions.try_start_ticking();
         drop(regions);
         for event in &events {
             self.report_event(event);
@@ -194,7 +194,7 @@ impl Client {
     /// wait is bounded by the local round-trip time rather than by distant regions.
     pub(crate) async fn find_nearest_region(&self, deadline: Instant) {
         let view = self.view();
-        let nodes = self.shared.regions().probes_for_nearest();
+        let nodes = self.shared.regions().nearest_region_probes();
         let probes = nodes.into_iter().map(|node| self.probe_node(&view, node));
         let round_trip = self.shared.regions().local_round_trip().unwrap_or_default();
         let deadline = deadline.min(Instant::now() + 4 * round_trip + SEARCH_SLACK);
@@ -207,7 +207,10 @@ impl Client {
 
     /// Sends the RTT probes that are due.
     pub(crate) fn probe_rtts(&self, view: &ClusterView) {
-        let due = self.shared.regions().rtt_probes(Instant::now().into_std());
+        let due = self
+            .shared
+            .regions()
+            .take_due_rtt_probes(Instant::now().into_std());
         for region in due {
             let nearest = region
                 .nodes
@@ -240,7 +243,8 @@ impl Client {
             let sent_at = Instant::now();
             let mut pending = connection.send(Header::default(), Request::Describe).ok()?;
             let response = pending.response().await.ok()?;
-            // The connection's RTT estimate is smoothed, so a slow handshake still inflates it.
+            // Use the lower of the two measurements, because a slow handshake may still inflate
+            // QUIC's smoothed RTT estimate.
             let round_trip = connection.round_trip().min(sent_at.elapsed());
             client.update_regions(|regions| {
                 match response {

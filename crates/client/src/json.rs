@@ -294,9 +294,8 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
             let siblings = object
                 .as_ref()
                 .map_or(Ok(Vec::new()), Object::decode_siblings)?;
-            // The `Unchanged` condition fails only if there is a new value, so it misses a
-            // concurrent delete. The `Dots` condition detects the delete, but requires a single
-            // value.
+            // Prefer the `Dots` condition, which detects a concurrent delete but requires a single
+            // value. With siblings, fall back to `Unchanged`, which detects only new values.
             let condition = match object.as_ref().map(|object| &object.siblings[..]) {
                 None => Condition::Absent,
                 Some([one]) => Condition::Dots(vec![one.dot.clone()]),
@@ -309,7 +308,8 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
                     // Release the key reservation early by sending a put that always fails.
                     let _ = put.if_match(NO_DOT).await;
                 }
-                // The caller must not mistake an unreadable key for an absent one.
+                // If no primary was reachable and no value was found, return the error, so that the
+                // caller does not mistake an unreadable key for an absent one.
                 return match no_primary {
                     Some(error) if object.is_none() => Err(error),
                     _ => Ok(output),
@@ -326,7 +326,7 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
                 let key = self.builder.key().key.clone();
                 return Err(Error::Contended { key });
             }
-            // Without jitter, the clients would collide again.
+            // Add jitter, so that competing clients do not conflict again.
             tokio::time::sleep(backoff.mul_f64(rand::random())).await;
             backoff = (2 * backoff).min(BACKOFF_MAX);
             self.builder.request.options.reservation = Some(rand::random());

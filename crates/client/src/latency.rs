@@ -146,8 +146,8 @@ impl PeerStats {
         let mut state = self.state();
         let estimate = &mut state.estimates[kind as usize];
         estimate.awaited = estimate.awaited.saturating_sub(1);
-        // A rejection shows that the node is alive, but is not a latency sample, because even a
-        // slow node rejects quickly.
+        // Do not use a rejection as a latency sample, because even a slow node rejects quickly. It
+        // only shows that the node is alive.
         match response {
             Response::Rejected(rejection) => {
                 use Rejection::{DiskFailed, Draining, Overloaded};

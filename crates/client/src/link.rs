@@ -270,7 +270,8 @@ impl NodeConnection {
                 pending.activity = quic.activity.record(&request);
                 let frame = Message::Request(RequestId(id), header, request).encode();
                 if let Err(error) = Message::check_request(&frame) {
-                    // Reject the request locally, because a node would close the connection.
+                    // Reject the invalid request locally, because a node would close the connection
+                    // on receiving it.
                     let rejection =
                         Rejection::InvalidArgument(format!("{error}; split the request"));
                     quic.complete(id, Response::Rejected(rejection));
@@ -334,7 +335,7 @@ async fn read_responses(
                 sender.close("node is shutting down");
             }
             if let Some(reply_to) = reply_to {
-                // The caller may have just cancelled the request.
+                // Ignore a send error, because the caller may have just cancelled the request.
                 let _ = reply_to.send(response);
             }
         }
@@ -404,7 +405,7 @@ impl Link {
     }
 
     /// Returns the open connection, if there is one.
-    pub(crate) fn open_connection(&self) -> Option<Arc<NodeConnection>> {
+    pub(crate) fn current_connection(&self) -> Option<Arc<NodeConnection>> {
         self.state()
             .open
             .clone()
@@ -432,7 +433,7 @@ impl Link {
 
     /// Returns the open connection, if there is one and the node is responsive.
     pub(crate) fn healthy_connection(&self) -> Option<Arc<NodeConnection>> {
-        self.open_connection()
+        self.current_connection()
             .filter(|connection| !connection.stats.is_unhealthy(Instant::now()))
     }
 
@@ -449,7 +450,7 @@ impl Link {
         self: &Arc<Self>,
         transport: &Transport,
     ) -> Result<Arc<NodeConnection>, DispatchError> {
-        if let Some(connection) = self.open_connection() {
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
         let link = self.clone();
@@ -463,7 +464,7 @@ impl Link {
     async fn dial_once(&self, transport: &Transport) -> Result<Arc<NodeConnection>, DispatchError> {
         let requested_at = Instant::now();
         let _guard = self.dialling.lock().await;
-        if let Some(connection) = self.open_connection() {
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
         // If another task's dial failed while this one waited for the lock, share that failure.

@@ -25,8 +25,8 @@ use crate::stream::{SyncFuture, stream_methods};
 const ATTEMPTS_MAX: u32 = 7;
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_600);
 
-/// Retries are logged once a page has taken this long. The backoff delays add up to less, so
-/// logging starts only if attempts time out.
+/// Retries are logged once a page has taken this long. This exceeds the sum of all backoff delays,
+/// so retries are only logged if attempts time out.
 const LOG_AFTER: Duration = Duration::from_secs(4);
 
 impl Bucket {

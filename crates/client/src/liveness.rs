@@ -10,11 +10,11 @@ use std::time::Duration;
 use quorate_protocol::{Action, LockOperation, NotifyAction, NotifyRequest, Request};
 use quorate_transport::{Sender, Timers};
 
-/// The ping interval of an active connection. The detector counts time in these ticks, so a stall
-/// of this process does not count as silence of the node.
+/// The ping interval of an active connection. The failure detector measures time in these ticks, so
+/// that a stall of the client process is not mistaken for a node failure.
 const TICK: Duration = Timers::LAN.keep_alive;
-/// An idle connection is pinged after this much silence. A long poll returns sooner, so a
-/// connection that carries one needs no pings.
+/// An idle connection is pinged after this much silence. Long polls return more often than this, so
+/// a connection with a long poll needs no pings.
 const IDLE_PING_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a connection counts as active after a write. Fast failure detection matters most for
 /// writers: a write to a dead node has an unknown outcome, whereas other requests can be retried.
@@ -40,9 +40,10 @@ pub(crate) struct RequestActivity {
 pub(crate) struct ActivityGuard(Arc<RequestActivity>);
 
 impl RequestActivity {
-    /// Records a request, and returns a guard that keeps the connection active. A lock waiter's
-    /// requests are all retryable, so they count as activity only while in flight. For a lock
-    /// waiter's long poll, which does not count at all, returns `None`.
+    /// Records a request, and returns a guard that keeps the connection active.
+    ///
+    /// Lock waiters do not need fast failure detection, because their requests are retryable. Their
+    /// requests count as activity only while in flight, and their long polls return `None`.
     pub(crate) fn record(self: &Arc<Self>, request: &Request) -> Option<ActivityGuard> {
         let is_retried = match request {
             Request::Notify(NotifyRequest {

@@ -169,7 +169,8 @@ impl LockRequest {
             .as_ref()
             .is_err_and(|error| !max_wait.is_zero() || error.is_outcome_unknown())
         {
-            // Leave the wait queue. If this fails, other clients wait for one lease.
+            // Leave the wait queue on a best-effort basis. If this fails, other waiters are delayed
+            // by one lease duration.
             let _ = contender
                 .send(LockOperation::Release(contender.id.clone()))
                 .await;
@@ -348,7 +349,8 @@ impl LockContender {
                         requested_at,
                     });
                 }
-                // The grant arrived so late that too little of the lease remains to renew it.
+                // Treat a late grant as a timeout, because the lease could expire before it is
+                // renewed.
                 Ok(LockOutcome::Acquired { .. }) => Error::TimedOut {
                     after: self.lease / 2,
                     write: true,
@@ -382,7 +384,8 @@ impl LockContender {
     /// Sends a renewal or a release. Returns whether this client still held the lock.
     async fn send_as_holder(&self, operation: LockOperation) -> Result<bool, Error> {
         match self.send(operation).await {
-            // The key was overwritten, or the bucket was dropped.
+            // These rejections mean that the lock is lost, because its key was overwritten or its
+            // bucket was dropped.
             Err(Error::Rejected {
                 rejection:
                     Rejection::Conflict(_)

@@ -159,7 +159,8 @@ impl GetAllRequest {
             }
             match reads.join_next().await {
                 Some(Ok(read)) => objects.extend(read?.map(|object| (object.key.clone(), object))),
-                // Requests do not panic, and nothing else aborts these tasks.
+                // Treat a join error as a panic, because these tasks are never aborted while this
+                // loop runs.
                 Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
                 None => return Ok(objects),
             }
@@ -247,7 +248,8 @@ impl RequestBuilder<KeyRead> {
         }
         let bucket = self.client.with_timeout(self.timeout).bucket(bucket);
         let description = bucket.manage(BucketAction::Show).await?;
-        // A bucket that was never used has no values and no kind yet.
+        // Skip the check for an unused bucket, because its kind is not fixed until it is created or
+        // written to.
         if (description.has_fixed_kind() || description.version > 0)
             && let Ok(actual) = description.kind.parse()
         {

@@ -62,16 +62,17 @@ impl RejectionKind {
             | Rejection::HintsFull { .. }
             | Rejection::Recovering(_)
             | Rejection::ReadFailed(_) => RejectionKind::Unavailable,
-            // These failures affect only one node. By the time of a retry, other nodes may have
-            // recovered, or the corrupt record may have been repaired.
+            // Treat these failures as transient, because they affect only one node. A retry may
+            // reach a recovered node or find the corrupt record repaired.
             Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockSkew(_) => {
                 RejectionKind::Unavailable
             }
         }
     }
 
-    /// Returns whether a later retry may succeed. In contrast, [`Rejection::may_succeed_elsewhere`]
-    /// reports whether another node may accept the request now, which the client has already tried.
+    /// Returns whether retrying later may succeed. This differs from
+    /// [`Rejection::may_succeed_elsewhere`], which decides whether the client tries another node
+    /// immediately.
     pub(crate) fn is_retryable(self) -> bool {
         matches!(
             self,

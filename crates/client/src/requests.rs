@@ -197,16 +197,16 @@ impl RequestBuilder<Write> {
             self.timeout = remaining(deadline);
             let next = self.clone().send_once().await;
             match &next.result {
-                // The value that the retry returned may include writes made after the first
-                // attempt. A linearizable bucket must not report that value as the result of this
-                // write.
+                // In a linearizable bucket, do not return the retry's value as this write's result,
+                // because the value may include writes made after the first attempt.
                 Ok(_) if next.token.is_some() && self.request.options.return_body => break,
                 Ok(_) => return next,
                 Err(error) if error.is_retryable() => {}
                 Err(_) => break,
             }
         }
-        // A rejected retry says nothing about the first attempt, which may still be applied.
+        // Return the first attempt's unknown outcome. That attempt may still be applied even if the
+        // retries were rejected.
         first
     }
 
@@ -220,7 +220,7 @@ impl RequestBuilder<Write> {
     }
 }
 
-/// Returns whether there are keys to write, and none of them is read first.
+/// Returns whether `keys` is non-empty and none of its writes needs to read the key first.
 fn is_blind_write(keys: &[KeyWrite]) -> bool {
     let needs_read = |encoded: &Bytes, has_context| {
         Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))

@@ -100,8 +100,8 @@ impl Client {
                 return Err(progress.timeout_error(timeout, false));
             };
             let _permit = match &connect_result {
-                // Halve the size threshold, because the encoded frame is larger than the request's
-                // payload.
+                // Reserve capacity for a large request. Compare with half of `INLINE_MAX`, because
+                // the encoded frame is larger than the request's payload.
                 Ok(connection) if bytes > INLINE_MAX / 2 => {
                     let permit =
                         Box::pin(timeout_at(deadline, connection.reserve_bytes(bytes))).await;
@@ -142,7 +142,7 @@ impl Client {
                     () = self.wait_for_failover(&region), if may_give_up => {
                         let lost = Outcome::Lost("region is down".to_owned());
                         progress.on_outcome(&pending[0].link.name, lost);
-                        return Err(progress.exhausted_error());
+                        return Err(progress.finish_with_error());
                     }
                 };
                 let Ok((index, outcome)) = wait_result else {
@@ -185,8 +185,8 @@ impl Client {
                 });
                 let name = &attempt.link.name;
                 let final_result = match outcome {
-                    // The node has a newer layout, which the other candidates will soon have too,
-                    // so skip them. The caller refreshes the layout and restarts the request.
+                    // Stop if the node has a newer layout, because the other candidates will soon
+                    // have it too. The caller refreshes the layout and restarts the request.
                     Outcome::Responded(Response::Rejected(rejection))
                         if knows_newer_layout(view, &rejection) =>
                     {
@@ -207,15 +207,15 @@ impl Client {
                         return result;
                     }
                 }
-                // This attempt was inconclusive. Recheck any overdue attempts now, so that the read
-                // is hedged to another node in its place.
+                // This attempt failed without a final result. Recheck the overdue attempts now, so
+                // that a new hedge replaces the failed one.
                 let now = Instant::now();
                 for other in &mut pending {
                     other.overdue_at.get_or_insert(now);
                 }
             }
         }
-        Err(progress.exhausted_error())
+        Err(progress.finish_with_error())
     }
 
     /// Returns the connection to a node, and opens it if necessary. Returns `None` if the request
@@ -233,7 +233,7 @@ impl Client {
         deadline: Instant,
     ) -> Option<Result<Arc<NodeConnection>, DispatchError>> {
         let link = &view.links[&node];
-        if let Some(connection) = link.open_connection() {
+        if let Some(connection) = link.current_connection() {
             return Some(Ok(connection));
         }
         let is_rejected = progress.is_rejected();
@@ -290,11 +290,11 @@ impl Client {
             .or_else(|| {
                 candidates
                     .iter()
-                    .find_map(|node| Some((*node, link(node).open_connection()?)))
+                    .find_map(|node| Some((*node, link(node).current_connection()?)))
             });
         if let Some((node, connection)) = target {
-            // If the late node is completely silent, the hedge may also draw on the retry budget,
-            // which covers all requests that were in flight when a node stopped.
+            // If the overdue node is unresponsive, also allow the hedge to use the retry budget.
+            // That budget is large enough for all requests in flight when a node stops.
             let is_silent = link(&late).status() == LinkStatus::Unresponsive;
             let may_hedge = self.shared.hedges.try_spend() || (is_silent && self.try_spend_retry());
             if !may_hedge {

@@ -54,7 +54,8 @@ impl Router {
     /// Returns a partition's primaries and first fallbacks.
     fn preference(&self, partition: Partition) -> &PreferenceList {
         self.preferences[usize::from(partition.0)].get_or_init(|| {
-            // This keyspace is never altered, so it has replicas in every region.
+            // Use the system keyspace, because its replication settings never change and it has
+            // replicas in every region.
             let keyspace =
                 Keyspace::system_keyspace(DEFAULT_N).expect("replication factor 3 is valid");
             let mut preference = self.layout.preference(partition, &keyspace);
@@ -67,8 +68,8 @@ impl Router {
         })
     }
 
-    /// Returns the candidate nodes in `region`: the start of the key's preference list, and
-    /// `contact`, which responded recently. The cost is independent of the cluster size.
+    /// Returns the candidate nodes in `region`: the first nodes of the key's preference list, plus
+    /// the recently responsive node `contact`. The cost is independent of the cluster size.
     ///
     /// Candidates are sorted best first, by these criteria in order:
     /// 1. A node that responds comes before one that does not.
@@ -111,7 +112,7 @@ impl Router {
                 .map(|(bucket, key)| partition_of(bucket, key)),
         };
         let partition = partition.filter(|partition| partition.0 < self.layout.partitions());
-        // Any node can serve a request without a partition.
+        // Default to partition 0, because any node can serve a request without a partition.
         let PreferenceList {
             primaries,
             fallbacks,
@@ -289,7 +290,7 @@ impl RequestProgress {
         self.rejected.is_some()
     }
 
-    /// Records a rejection after which another node may succeed.
+    /// Records a node's rejection of a request that another node may still accept.
     pub(crate) fn record_rejection(&mut self, rejected: Error) {
         if let Error::Rejected { rejection, .. } = &rejected {
             self.rejections.push(rejection.clone());
@@ -298,7 +299,7 @@ impl RequestProgress {
     }
 
     /// Marks the candidates as exhausted, and returns the error to report.
-    pub(crate) fn exhausted_error(&mut self) -> Error {
+    pub(crate) fn finish_with_error(&mut self) -> Error {
         self.is_exhausted = true;
         let last_error = self.rejected.take().or_else(|| self.lost.take());
         last_error.unwrap_or_else(|| Error::unreachable(std::mem::take(&mut self.tried)))
@@ -312,7 +313,7 @@ impl RequestProgress {
             let write = self.write && sent;
             return Error::TimedOut { after, write };
         }
-        self.exhausted_error()
+        self.finish_with_error()
     }
 }
 
@@ -513,7 +514,7 @@ mod tests {
                 )
                 .is_none()
         );
-        let error = progress.exhausted_error();
+        let error = progress.finish_with_error();
         assert_eq!(crate::internal::rejection(&error), Some(&rejection));
         assert!(!error.is_outcome_unknown());
 
@@ -576,7 +577,9 @@ mod tests {
                 .on_outcome("b", explained(&unavailable, "b"))
                 .is_none()
         );
-        assert!(matches!(rejected.exhausted_error(), Error::Rejected { node, .. } if node == "a"));
+        assert!(
+            matches!(rejected.finish_with_error(), Error::Rejected { node, .. } if node == "a")
+        );
         assert_eq!(coordinator_of(&rejected).as_deref(), Some("a"));
 
         // The second node responds.

@@ -48,8 +48,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default)]
 pub struct Session(Arc<Mutex<TokensByKey>>);
 
-/// The session tokens from earlier responses that the next request must send, by bucket and key.
-/// Concurrent requests leave several tokens for one key.
+/// The session tokens to send with the next request, by bucket and key. A key has several tokens
+/// after concurrent requests.
 type TokensByKey = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

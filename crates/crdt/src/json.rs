@@ -38,8 +38,8 @@ pub struct Request {
 /// strings. Call this before parsing: an element can take only three bytes in the body, but 32 or
 /// more once parsed.
 ///
-/// Each element and field except the first follows a comma. At most one more comma per field
-/// separates `add` or `update` from `remove`.
+/// A valid body has at most two commas per element or field: one before it, and one between `add`
+/// or `update` and `remove`.
 #[must_use]
 pub fn exceeds_item_limit(body: &[u8]) -> bool {
     let mut commas = 0;

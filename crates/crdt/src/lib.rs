@@ -200,8 +200,8 @@ pub fn totals_bytes(items: &[Sibling]) -> usize {
         .sum()
 }
 
-/// Returns the record's only value, if that is a multi-value or `lww` put or a Redis string, and
-/// still has its data. The record may also have an expiry entry.
+/// Returns the record's value if it has exactly one, apart from an optional expiry entry. The value
+/// must be a multi-value put, an `lww` put or a Redis string, and must still have its data.
 #[must_use]
 pub fn sole_value(record: &Record) -> Option<&Sibling> {
     let value = match record.live() {
@@ -247,9 +247,9 @@ pub fn may_strip_without_confirmation(record: &Record) -> bool {
     values.any(|value| without_data(&value.payload).is_some())
 }
 
-/// The record without the data of the `expired` items, for a kind whose replicas
-/// [confirm expiry](KindProperties::confirms_expiry). `None` for other kinds, or if this saves
-/// fewer than `saved_min` bytes.
+/// Returns the record with the data of the `expired` items stripped. Returns `None` if the value
+/// kind does not [confirm expiry](KindProperties::confirms_expiry), or if stripping saves fewer
+/// than `saved_min` bytes.
 #[must_use]
 pub fn without_confirmed_data(
     record: &Record,
@@ -278,9 +278,9 @@ pub fn compared_digest(record: &Record) -> Digest {
     record.digest().without_payloads(&dots)
 }
 
-/// Deletes the data from `merged` that its merge input `copy` had already deleted as expired. A
-/// value keeps its data if it is unexpired at `at_ms`, or if its expiry was extended after the
-/// deletion.
+/// Strips expired data from `merged` again, if the merge restored data that its input `copy` had
+/// deleted. A value keeps its data if it is unexpired at `at_ms`, or if its TTL was extended after
+/// the deletion.
 pub fn reapply_data_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
     let mut live = Vec::with_capacity(merged.live().len());
     for (value, end_ms) in merged.live_with_deadlines() {

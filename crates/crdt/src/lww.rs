@@ -224,9 +224,9 @@ pub fn change(
     Ok(Record::from_parts(vec![written], removed))
 }
 
-/// Returns a delta that contains the winning write and removes all shadowed values. If `agreed`, it
-/// also removes the winner once that has been deleted or expired for a day. Pass `true` only if all
-/// primaries durably hold exactly the live dots of this record.
+/// Returns a delta that contains the winning write and removes all shadowed values. If `agreed`,
+/// the delta also removes a winner that was deleted, or expired, at least a day ago. Pass `true`
+/// only if all primaries durably hold exactly the live dots of this record.
 ///
 /// # Errors
 /// If the record does not belong to an `lww` bucket.

@@ -73,8 +73,8 @@ impl ValueSemantics for MultiValue {
 
     fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
         let digest = Record::decode_digest(record, now_ms)?;
-        // Most values have no expiry time, so the record can be empty only if all of its values
-        // expired.
+        // Report no value if all values have expired. A record without expiry times, the common
+        // case, always gets a digest.
         let has_value =
             Record::decode_expiry_times(record)?.is_empty() || digest != Digest::empty();
         Ok(has_value.then_some(digest))
@@ -123,8 +123,8 @@ fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + C
 /// Both also store the pre-read's tombstones, which may exist on only one replica. If that replica
 /// were lost, a deleted value would reappear next to the new one.
 ///
-/// Any other put leaves values of the pre-read in place, so it omits the pre-read's tombstones.
-/// Otherwise a tombstone could reach a replica before the value that replaced the removed one.
+/// Any other put does not store the pre-read's tombstones. Otherwise, a replica could receive a
+/// value's tombstone before the value that replaced it.
 fn put(
     values: &[NewValue],
     context: Option<&CausalContext>,
@@ -145,17 +145,16 @@ fn put(
         removed.join(read.tombstones());
     }
     if !values.is_empty() {
-        // A put without a context replaces this vnode's current values atomically with creating its
-        // dot. If it also removed values that arrive later, two concurrent puts could remove each
+        // Without a context, replace only the values that are known now, when the dot is created.
+        // If a put also removed values that arrive later, two concurrent puts could remove each
         // other.
         if context.is_none() {
             let replaced = read.live().iter().chain(own.live());
             overwritten.extend(replaced.map(|value| value.range.dot));
         }
-        // Every put removes locally expired values, unless the pre-read found an extension. Clients
-        // cannot see or resolve these values, so a frequently written key would otherwise exceed
-        // its limits. If the pre-read found a value replaced, its tombstone arrives with the
-        // replacement.
+        // Also remove expired local values, unless the pre-read shows that they were extended or
+        // replaced. Clients cannot see or resolve expired values, so a frequently written key would
+        // otherwise exceed its limits. A replaced value is removed when its replacement arrives.
         let all = inputs.merged();
         for sibling in own.live() {
             let merged = all.find(sibling.range.dot);
@@ -164,8 +163,8 @@ fn put(
             }
         }
     }
-    // Only ordinary puts accumulate siblings, so the limit applies to them. A restore recreates all
-    // siblings.
+    // Check the sibling limits only for a put of one value. A put of several values is a restore,
+    // which must recreate all siblings.
     if let [only] = values {
         check_siblings(own, inputs.limits, &removed, &only.payload)?;
     }
@@ -190,8 +189,8 @@ fn put(
     })
 }
 
-/// Rejects a put that would exceed the sibling limits. A put that does not increase their number or
-/// size is accepted, because it may be resolving the siblings.
+/// Rejects a put that would exceed the sibling limits. A put that does not increase the sibling
+/// count or size is accepted, because it may be resolving a conflict.
 fn check_siblings(
     record: &Record,
     limits: Limits,

@@ -69,7 +69,8 @@ fn main() -> ExitCode {
                     ExitCode::FAILURE
                 }
             },
-            // Cancelling `run` has dropped the scenario, which owns all processes and their data.
+            // A signal cancels `run`. That drops the scenario, which kills the nodes and removes
+            // their data.
             code = signal => {
                 eprintln!("Stopped all nodes and removed their data.");
                 ExitCode::from(code)

@@ -124,7 +124,7 @@ fn draw_panel(
     for pause in series.pauses.iter().filter(|pause| pause.start < end) {
         let corners = [(pause.start, low), (pause.end.min(end + 1.0), high)];
         chart.draw_series([Rectangle::new(corners, PAUSE_FILL.filled())])?;
-        // The legend explains the bands that are too narrow for a label.
+        // Label only wide pause bands. The legend explains the narrow ones.
         if pause.end - pause.start > end / 10.0 {
             let position = (pause.start + end / 200.0, (low * high).sqrt());
             chart.draw_series([Text::new(PAUSE_LABEL, position, label.clone())])?;

@@ -120,7 +120,7 @@ struct WriteRecord {
     is_acknowledged: bool,
     /// Whether an acknowledged put has replaced this value.
     is_replaced: bool,
-    /// The values of puts with an unknown outcome that would have replaced this one.
+    /// The values of the puts that may have replaced this value, but whose outcome is unknown.
     may_be_replaced_by: Vec<String>,
 }
 
@@ -201,7 +201,8 @@ impl WriteHistory {
             let written = expected.texts.entry(text.to_owned()).or_default();
             written.is_acknowledged = is_acknowledged;
             for before in replaced {
-                // The put of the replaced text may still be in progress.
+                // Create the entry if it is missing, because the put of the replaced value may
+                // still be in progress.
                 let before = expected.texts.entry(before.clone()).or_default();
                 before.is_replaced |= is_acknowledged;
                 if !is_acknowledged {

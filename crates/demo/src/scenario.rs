@@ -137,8 +137,8 @@ impl Scenario {
         Ok(())
     }
 
-    /// Pauses all clients until every node stores every acknowledged write, and reports how long
-    /// that took after the event `after`, which happened at `since`.
+    /// Pauses all clients until every node stores every acknowledged write. Reports the time to
+    /// converge, measured from `since`. `after` names the event that happened at that time.
     ///
     /// # Errors
     /// Lists the missing writes.

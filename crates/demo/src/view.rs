@@ -133,9 +133,8 @@ impl Drop for View {
     }
 }
 
-/// Renders the panel: an empty line, a heading, and one line per region. Ctrl-C prints `^C` and
-/// moves the cursor down, which leaves the panel's first line on the screen. That line is therefore
-/// empty.
+/// Renders the panel: an empty line, a heading, and one line per region. The first line is empty
+/// because it remains on the screen after Ctrl-C, which moves the cursor down.
 fn render_panel(shop: &ShopWorkload, states: &RegionStates) -> String {
     let names = format!(
         "{:8}{:>14}{:>11}{:>12}",

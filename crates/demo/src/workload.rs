@@ -67,8 +67,8 @@ pub(crate) async fn create_bucket(
         let created = async { setup.clone().await?.properties().await };
         match created.await {
             Ok(created) => break created,
-            // A node can be ready while it reaches only its own region. Creating a bucket needs the
-            // other regions too.
+            // Retry, because creating a bucket needs all regions, and a node can report ready
+            // before it has connected to the other regions.
             Err(error) if error.is_retryable() && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -215,7 +215,7 @@ pub(crate) fn start(shop: &Arc<ShopWorkload>, region: Region, client: &Client) {
                 let _open = shop.open.read().await;
                 let began = Instant::now();
                 let done = run_operation(&shop, region, &client, kind).await;
-                // The write history already counts the failures.
+                // Ignore failures here, because the write history counts them.
                 if let Ok(write) = done {
                     let took = write.unwrap_or_else(|| began.elapsed());
                     shop.samples.record_latency(region, took);

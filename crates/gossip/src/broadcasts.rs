@@ -61,7 +61,7 @@ pub(crate) struct BroadcastState {
 
 impl BroadcastState {
     /// Records an announcement. Returns whether it is new and must be forwarded.
-    fn record_announcement(&mut self, layout: LayoutAnnouncement) -> bool {
+    fn record_if_newer(&mut self, layout: LayoutAnnouncement) -> bool {
         let is_new = self
             .layout
             .is_none_or(|known| known.version < layout.version);
@@ -110,7 +110,7 @@ impl BroadcastHandler<Identity> for BroadcastHandle {
         let layout = LayoutAnnouncement::decode(data)?;
         Ok(self
             .get()
-            .record_announcement(layout)
+            .record_if_newer(layout)
             .then_some(LayoutBroadcastKey))
     }
 }
@@ -129,10 +129,10 @@ mod tests {
     #[test]
     fn a_new_layout_is_passed_on_once() {
         let mut broadcasts = BroadcastState::default();
-        assert!(broadcasts.record_announcement(layout(2)));
-        assert!(!broadcasts.record_announcement(layout(2)));
-        assert!(!broadcasts.record_announcement(layout(1)));
-        assert!(broadcasts.record_announcement(layout(3)));
+        assert!(broadcasts.record_if_newer(layout(2)));
+        assert!(!broadcasts.record_if_newer(layout(2)));
+        assert!(!broadcasts.record_if_newer(layout(1)));
+        assert!(broadcasts.record_if_newer(layout(3)));
         broadcasts.retain_members(&BTreeSet::from([NodeId(1)]));
         assert_eq!(broadcasts.layout, Some(layout(3)));
         broadcasts.retain_members(&BTreeSet::new());

@@ -22,8 +22,8 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// How often a member sends its pending updates to a few others. Without updates, it sends nothing.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many times each member retransmits an update. With a value of 7, in one of twenty 50-member
-/// clusters some member missed a "down" update and only noticed minutes later.
+/// How many times each member retransmits an update. A value of 7 was too low: in one of twenty
+/// 50-member clusters, a member missed a "down" update and only noticed minutes later.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(15).unwrap();
 
 /// How long a suspected member has to refute the suspicion. Within this time, the suspicion must

@@ -78,7 +78,7 @@ pub struct Gossip {
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
     timer_count: u64,
     contacts: BTreeSet<NodeId>,
-    /// The members that are not alive, each with whether it is down.
+    /// The suspected and down members. The flag is `true` if the member is down.
     suspected: BTreeSet<(NodeId, bool)>,
     /// When this node next announces itself to contacts that are not members.
     announce_at: Option<Duration>,
@@ -166,7 +166,7 @@ impl Gossip {
                 let _ = self.foca.leave_cluster(&mut self.runtime);
             }
         }
-        self.handle_runtime(now, out);
+        self.process_foca_outputs(now, out);
         self.fire_timers(now, out);
     }
 
@@ -329,10 +329,10 @@ impl Gossip {
             && first.key().0 <= now
         {
             let timer = first.remove();
-            // An error only means that the timer fired at the wrong time, from which foca recovers
-            // by itself.
+            // Ignore errors. They only mean that the timer fired at the wrong time, and foca
+            // recovers from that.
             let _ = self.foca.handle_timer(timer, &mut self.runtime);
-            self.handle_runtime(now, out);
+            self.process_foca_outputs(now, out);
         }
         if self.announce_at.is_some_and(|at| at <= now) {
             self.announce_to_contacts(now, out);
@@ -350,14 +350,14 @@ impl Gossip {
                 self.announce(node);
             }
         }
-        self.handle_runtime(now, out);
+        self.process_foca_outputs(now, out);
         let layout = self.broadcasts.get().layout;
         if let Some(LayoutAnnouncement { version, node }) = layout
             && version > self.layout
             && has_contacts
         {
-            // The node that announced the layout may be unreachable or unresponsive, so also try
-            // the other contacts in turn.
+            // Alternate between the announcing node and the other contacts, because the announcing
+            // node may be unreachable or unresponsive.
             self.announcements += 1;
             let other = self
                 .contacts
@@ -373,7 +373,7 @@ impl Gossip {
 
     // ---- foca's outputs ----
 
-    fn handle_runtime(&mut self, now: Duration, out: &mut Vec<Output>) {
+    fn process_foca_outputs(&mut self, now: Duration, out: &mut Vec<Output>) {
         let mut has_changed = false;
         while let Some(notification) = self.runtime.to_notify() {
             match notification {

@@ -13,8 +13,8 @@ pub const NAME_BYTES_MAX: usize = 63;
 
 /// Identifies a node in a particular generation.
 ///
-/// Identities are compared by node and generation only. The other fields are constant within a
-/// generation, so packets identify their receiver by just these two.
+/// Identities are compared by node id and generation only, because the other fields are constant
+/// within a generation. Packets therefore identify their receiver by node id and generation.
 #[derive(Clone)]
 pub struct Identity {
     /// The node's id.

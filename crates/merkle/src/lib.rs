@@ -31,9 +31,9 @@
 //! ```
 //!
 //! Unlike in Merkle's tree, an inner node is not the hash of its children but their sum modulo
-//! 2^128. Equal sums prove equal keys just as well, unless an attacker chooses leaves whose sums
-//! collide. Keys and dots are hashed by blake3, and an attacker who can write to a replica directly
-//! could do greater harm than that.
+//! 2^128. Equal sums imply equal keys, unless an attacker chooses leaves whose sums collide. Keys
+//! and dots are hashed with BLAKE3, and an attacker with direct write access to a replica could do
+//! greater harm anyway.
 //!
 //! The crate is pure: it uses no clock, randomness or I/O.
 

@@ -115,8 +115,9 @@ struct QueueUsage {
     in_flight: usize,
     /// The number of finished requests. It decays with [`USAGE_HALF_LIFE`].
     requests: u32,
-    /// The thread time spent on all requests, including unfinished ones, so a new queue looks
-    /// expensive until its first requests finish. It decays like `requests`.
+    /// The thread time spent on the queue's requests. It decays with [`USAGE_HALF_LIFE`].
+    /// Unfinished requests count too, so a new queue looks expensive until its first requests
+    /// finish.
     time: Duration,
 }
 
@@ -364,8 +365,8 @@ impl<T> AdmissionController<T> {
             .heads()
             .take(CANDIDATES_MAX)
             .find(|(class, head)| {
-                // A node with only a few requests sheds none, so an overdue request is admitted
-                // even if it exceeds the concurrency limit.
+                // Admit an overdue request even above the concurrency limit if the node has too few
+                // requests to shed any.
                 self.may_admit(now, *class)
                     || (!self.has_enough_requests_to_shed() && head.is_overdue(now))
             })
@@ -378,7 +379,7 @@ impl<T> AdmissionController<T> {
         let may_begin = may_begin || self.queued_bytes > QUEUED_BYTES_MAX;
         let admitted = if may_begin { next } else { None };
         let Some(class) = admitted else {
-            let class = self.class_to_shed(now)?;
+            let class = self.next_queue_to_shed(now)?;
             self.usages.get_mut(&class)?.sheds_until = now.after(RECOVERY);
             self.late_at = Some(now);
             return Some(AdmissionDecision::Shed(self.pop(now, class)?.request));
@@ -413,8 +414,8 @@ impl<T> AdmissionController<T> {
         Some(AdmissionDecision::Admitted(queued.request, permit))
     }
 
-    /// Whether the next request of a queue may start. A queue that is within its share of the limit
-    /// need not wait for the other queues to fall back below the limit.
+    /// Whether the next request of a queue may start. A queue within its share of the concurrency
+    /// limit may start a request even if the node as a whole is over the limit.
     fn may_admit(&self, now: Time, class: QueueKey) -> bool {
         let usage = &self.usages[&class];
         let has_other_light_flow = self
@@ -444,7 +445,8 @@ impl<T> AdmissionController<T> {
     /// Releases the permit of a completed request, and samples its latency.
     pub fn finish(&mut self, now: Time, permit: Permit, response: &Response) {
         let began = self.release(permit.number);
-        // The latency of a failure reflects its timeout or its cause, not the load.
+        // Do not sample the latency of a failure, which reflects its timeout or its cause, not the
+        // load.
         if !matches!(response, Response::Rejected(_) | Response::QuorumTimeout(_)) {
             let latency = began.map_or(IN_FLIGHT_TIME_MAX, |began| now.since(began));
             self.limit.sample(now, latency, permit.weight);
@@ -485,7 +487,7 @@ impl<T> AdmissionController<T> {
         self.queues.len() + self.in_flight.len() > LIMIT_MIN
     }
 
-    fn class_to_shed(&mut self, now: Time) -> Option<QueueKey> {
+    fn next_queue_to_shed(&mut self, now: Time) -> Option<QueueKey> {
         if self.queued_bytes > QUEUED_BYTES_MAX {
             let largest = self
                 .usages
@@ -496,8 +498,8 @@ impl<T> AdmissionController<T> {
         if now < self.next_check_at || !self.has_enough_requests_to_shed() {
             return None;
         }
-        // Without a limit, admitted requests are fast, so they can spend their latency budget in
-        // the queue.
+        // Allow a longer wait while there is no concurrency limit. Admitted requests are then fast,
+        // so they can spend their latency budget in the queue.
         let target = match self.limit() {
             Some(_) => QUEUE_TARGET,
             None => QUEUE_TARGET + LATENCY_TARGET,

@@ -197,7 +197,8 @@ pub enum Event {
     Probed,
     /// A local or forwarded read was blocked by lost connections, and resumed after a reconnect.
     ReadResumedAfterReconnect,
-    /// During a listing, replicas disagreed on whether a key exists, so the key was read.
+    /// During a listing, replicas disagreed on whether a key exists, so the coordinator read the
+    /// key.
     ListMismatch,
     /// A replica rejected its part of a listing or became unreachable, and its partitions were
     /// requested from other replicas.

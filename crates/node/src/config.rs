@@ -107,9 +107,9 @@ pub struct Limits {
     /// read results that clients have not received yet. With values of several megabytes, memory
     /// would run out long before `requests_max` is reached.
     pub requests_bytes_max: usize,
-    /// After a prefetch, a get that [uses response
-    /// memory](quorate_protocol::Header::uses_response_memory) is rejected if the values of all
-    /// reads have this many bytes.
+    /// The memory limit for the values of all reads, in bytes. Once it is reached, a get that [uses
+    /// response memory](quorate_protocol::Header::uses_response_memory) is rejected after its
+    /// prefetch.
     pub response_bytes_max: usize,
     /// The maximum size of the writes queued for this node's disk, in bytes. Beyond it, writes are
     /// rejected as overloaded. A single record of any size may exceed the limit.
@@ -172,9 +172,9 @@ pub struct Limits {
     pub clock_page_bytes: usize,
     /// The maximum size of the [`DotCache`](quorate_causal::DotCache), in bytes.
     pub dot_cache_bytes: usize,
-    /// An overwrite carries all tombstones of its key if they have at most this many bytes. For a
-    /// large value, the limit rises to a sixteenth of the value, and at most to 1 KiB. Carried
-    /// tombstones need no garbage collection.
+    /// The maximum size of a key's tombstones that an overwrite includes in its delta, in bytes.
+    /// Included tombstones need no garbage collection. For a large value, the limit rises to 1/16
+    /// of the value's size, up to 1 KiB.
     pub carried_tombstone_bytes_max: usize,
     /// For values of at least this many bytes, the Merkle leaf also stores the record's header. The
     /// record of a smaller value is hardly larger than its header.
@@ -209,8 +209,9 @@ pub struct Limits {
     /// The maximum bandwidth of the exchanges that this node initiates, in bytes per second,
     /// counting both sent and received bytes.
     pub anti_entropy_bytes_per_second: u64,
-    /// The maximum rate of these exchanges while a layout change is in progress. Servers use one
-    /// setting for both rates. The simulator lowers only this one, to make layout changes slow.
+    /// The maximum bandwidth of anti-entropy exchanges during a layout change, in bytes per second.
+    /// Servers set it to `anti_entropy_bytes_per_second`. The simulator lowers it to make layout
+    /// changes slow.
     pub bootstrap_bytes_per_second: u64,
     /// The maximum bandwidth of streams from the local region, in bytes per second. Streams from
     /// other regions use the limit for exchanges.

@@ -18,7 +18,7 @@ pub type FeatureLevels = &'static [FeatureLevelSpec];
 pub struct FeatureLevelSpec {
     /// The level's number and the release that introduced it.
     pub level: FeatureLevel,
-    /// The bucket kinds that this level adds. A kind that no level lists belongs to the first one.
+    /// The bucket kinds that this level adds. Kinds that no level lists belong to level 1.
     pub kinds: &'static [BucketKind],
 }
 

@@ -66,13 +66,14 @@ struct HandoffProgress {
     not_before: Time,
     /// The number of pauses after rejections since the target's last success.
     retries: u32,
-    /// Whether the target must remain in `moved` after this pass, because the pass found a
-    /// misplaced hint or the layouts changed during it.
+    /// Whether the target's hints may still need rerouting after this pass, which keeps the target
+    /// in `moved`. Set if the pass found a misplaced hint, or if the layouts changed during the
+    /// pass.
     stays_moved: bool,
 }
 
-/// A target's failures since its last acknowledged hint. A gap of [`STUCK_AFTER`] ends a streak, so
-/// the time for which a target was simply down does not count.
+/// The consecutive handoff failures of a target since its last acknowledged hint. A streak ends
+/// after [`STUCK_AFTER`] without a failure, so the target's downtime does not count.
 #[derive(Debug)]
 struct FailureStreak {
     first_at: Time,
@@ -407,7 +408,7 @@ impl Handoff {
     }
 
     /// Handles the reply to a hint. Returns false if the reply belongs to some other request.
-    pub(crate) fn on_handoff_reply(
+    pub(crate) fn try_handle_handoff_reply(
         &mut self,
         cx: &mut NodeContext,
         from: NodeId,

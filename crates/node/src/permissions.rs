@@ -40,9 +40,9 @@ pub(crate) enum Permission {
     ProposeLayouts,
     /// Coordinate any other request (rule L1).
     Coordinate,
-    /// Coordinate a request although no replica of its key is reachable. A joining node may not,
-    /// because it may have missed the creation of a bucket, even one that requires all nodes (rule
-    /// L1).
+    /// Coordinate a request although no replica of its key is reachable. A joining node lacks this
+    /// permission, because it may have missed the creation of a bucket, even a creation that
+    /// requires all nodes (rule L1).
     CoordinateAsFallback,
     /// Mark a vnode as complete, or report the end of a bootstrap.
     FinishRecovery,

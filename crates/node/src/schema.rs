@@ -30,8 +30,8 @@ use crate::context::NodeContext;
 use crate::context::replicas::buckets_and_size;
 use crate::time::Time;
 
-/// The maximum number of parked requests. Further requests are rejected, except for the first from
-/// each node, which triggers the request for that node's table.
+/// The maximum number of parked requests. Further requests are rejected. Each node's first request
+/// is exempt, because it makes this node fetch the sender's bucket table.
 const REQUESTS_MAX: usize = 256;
 /// The maximum total size of all parked requests, with the same exception as [`REQUESTS_MAX`].
 const BYTES_MAX: usize = 16 << 20;

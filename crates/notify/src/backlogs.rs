@@ -56,8 +56,8 @@ struct ItemPosition {
 /// The latest items of one topic of one bucket.
 #[derive(Debug)]
 struct Backlog {
-    /// The quota reservation that charges the backlog and its items to the credential that created
-    /// the backlog.
+    /// The quota reservation for this backlog. The backlog and its items are charged to the
+    /// credential that created it.
     lease: Reservation,
     items: VecDeque<(ItemPosition, Notification)>,
     bytes: usize,
@@ -350,7 +350,8 @@ impl<W> BacklogTable<W> {
     ) -> Result<u32, Rejection> {
         let backlog = self.get_or_create_backlog(now, account, Topic::Messages, bucket)?;
         let listeners = backlog.listeners.len();
-        // When a backlog is full, eviction keeps half of it. An item must fit into that half.
+        // Limit the item to half of the backlog memory, because eviction from a full backlog keeps
+        // only half of it.
         let limit = match item {
             Notification::Changed(_) => {
                 let reason = "clients cannot publish change notifications";
@@ -467,8 +468,8 @@ impl<W> BacklogTable<W> {
         let since = arrived_at.saturating_sub(Duration::from_millis(poll.age_ms));
         let is_wanted =
             |mark: ItemPosition| start.map_or(mark.at >= since, |start| mark.number >= start);
-        // The listener's position predates this node's restart and is not an end-of-stream marker,
-        // so the node must have crashed.
+        // Detect a crash: the listener's position is from before this node restarted, and lacks the
+        // end-of-stream marker of a clean shutdown.
         let has_crashed = start.is_none() && poll.position.is_some_and(|p| !p.is_end);
 
         let mut gaps = Vec::new();

@@ -226,9 +226,9 @@ impl Shared {
     }
 
     /// Returns the nodes to poll, each with its `is_near` flag. Pub/sub messages are polled from
-    /// all regions, but key changes only from the local region if it has replicas of the bucket.
-    /// Altering the keyspace can move those replicas, so the feed checks again for each new node
-    /// list.
+    /// all regions. Key changes are polled only from the local region, provided that it has
+    /// replicas of the bucket. Altering the keyspace can move those replicas, so the feed checks
+    /// again for each new node list.
     async fn nodes_to_poll(&self, nodes: &Topology) -> Vec<(NodeId, bool)> {
         let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {
             return nodes.all.clone();
@@ -289,8 +289,9 @@ impl Shared {
         }
     }
 
-    /// Sends a long poll, emits feed events for its response, and advances its position. Returns
-    /// the node's [`View`], unless the node is down or closed, and the pause before the next poll.
+    /// Sends a long poll, emits feed events for its response, and advances the poll position.
+    /// Returns the node's [`View`] (`None` if the node is down or closed) and the pause before the
+    /// next poll.
     async fn poll_once(
         &self,
         header: Header,
@@ -300,8 +301,8 @@ impl Shared {
         let action = NotifyAction::LongPoll(poll.clone());
         let notifications = match self.cluster.call_node_with(header, node, action).await {
             Response::Notifications(notifications) => notifications,
-            // Notifications are disabled on the node, or it would reject an immediate retry for
-            // another reason.
+            // Pause for longer after a rejection, because an immediate retry would be rejected too,
+            // for example if notifications are disabled on the node.
             Response::Rejected(reason) if reason != Rejection::NO_NODE => {
                 return (None, Some(POLL_WAIT));
             }
@@ -317,8 +318,8 @@ impl Shared {
         for (bucket, items) in notifications.items {
             self.emit_event(FeedEvent::Items(node, bucket, items)).await;
         }
-        // This poll has acknowledged the node's end-of-stream position, so the node has no more
-        // messages.
+        // Treat the node as closed once this poll has acknowledged its end-of-stream position,
+        // because it has no more messages.
         if notifications.position.is_end && before.is_some_and(|before| before.is_end) {
             return (None, Some(RETRY_PAUSE));
         }

@@ -33,8 +33,9 @@ pub(crate) fn is_same_version(one: Option<&KeyContent>, other: Option<&KeyConten
     }
 }
 
-/// Returns the delay after which to re-read a value because of its earliest expiry time. If that
-/// time has passed locally but not yet on the node, the delay doubles with each read.
+/// Returns how long to wait before re-reading a value, based on its earliest expiry time. If the
+/// value has expired by the local clock but not by the node's clock, the delay doubles with each
+/// read.
 pub(crate) fn expiry_reread_delay(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
     let (expiry_ms, read_ms) = match content {
         KeyContent::Values { siblings, .. } => {

@@ -31,8 +31,8 @@ use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between resync checks of a prefix watch.
 const PREFIX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A key's session token is discarded once it has differed from the replicas' state for this long.
-/// By then, the write that the session observed has been lost with its node, or is unreachable.
+/// A key's session token is discarded once it has disagreed with the replicas for this long. By
+/// then, the write that the session observed is assumed to be on a lost or unreachable node.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deleted key's session is kept. By then, the delete has reached the replicas.
 const ABSENT_TIME: Duration = Duration::from_secs(10);

@@ -202,9 +202,9 @@ impl Shared {
         }
     }
 
-    /// Charges a request to the newest client whose budget admits it, because each new client
-    /// triggers a resync check. Prefers clients whose throttle is not busy. Returns the client's id
-    /// and throttle.
+    /// Charges a request to the newest client whose budget admits it, preferring clients whose
+    /// throttle is not busy. The newest client is charged because each new client triggers a resync
+    /// check. Returns that client's id and throttle.
     fn charge_request(&self) -> Option<(u64, Option<Arc<Throttle>>)> {
         let credentials = lock(&self.credentials);
         let (client, budget) = [false, true].into_iter().find_map(|is_busy| {
@@ -570,7 +570,8 @@ impl Drop for Watch {
             return self.shared.has_input.notify_one();
         };
         let (all, name) = bucket.watcher_map_for(&self.target);
-        // If this watcher has ended, a new one may have replaced it, which must not be removed.
+        // Remove the map entry only if it is still this watcher, because a new watcher may have
+        // replaced one that ended.
         if all
             .get(name)
             .is_some_and(|running| Arc::ptr_eq(&running.shared, &self.shared))

@@ -14,9 +14,8 @@ use crate::request::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 /// number, and so does a layout of [`MAX_NODES`](quorate_ring::MAX_NODES) nodes.
 pub const REQUEST_VALUES_MAX: usize = 32 * 1024;
 
-/// The size allowance for everything in a request other than its values, in bytes. The causal
-/// context of a large set may need more, and can use the allowance for values too, because only the
-/// whole frame is limited.
+/// The space in a request frame for everything except values, in bytes. Only the whole frame is
+/// limited, so a large causal context may also use the space meant for values.
 const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The largest frame that a node accepts from a client, in bytes, if values have at most
@@ -37,9 +36,9 @@ pub const fn value_bytes_max(request_bytes_max: usize) -> usize {
     request_bytes_max.saturating_sub(OTHER_BYTES_MAX) / SIBLINGS_BYTES_FACTOR
 }
 
-/// The largest frame between nodes, in bytes. A frame can contain a whole record. One put may leave
-/// siblings of up to [`SIBLINGS_BYTES_FACTOR`] times the largest value. Four coordinators that were
-/// partitioned from each other may each have accepted that much.
+/// The largest frame between nodes, in bytes. A frame must hold a whole record. A coordinator
+/// accepts siblings of up to [`SIBLINGS_BYTES_FACTOR`] times the value size limit, and the frame
+/// has room for the merged siblings of four coordinators after a network partition.
 #[must_use]
 pub fn peer_frame_bytes_max(value_bytes_max: usize) -> usize {
     4 * SIBLINGS_BYTES_FACTOR * value_bytes_max.max(VALUE_BYTES_MAX)

@@ -19,8 +19,7 @@ pub struct BucketGroup {
     /// The names of the first few buckets in the group.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub names: Vec<String>,
-    /// The number of buckets in the group. It can be 0 for the group that implicitly created
-    /// buckets would join.
+    /// The number of buckets in the group. The group for implicitly created buckets may have none.
     pub count: u64,
 }
 

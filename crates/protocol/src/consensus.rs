@@ -28,8 +28,8 @@ pub struct LogEntry {
 pub struct Proposal {
     /// The ballot of the proposer.
     pub ballot: Ballot,
-    /// The sequence number, which rises with each entry. No fencing token is greater. The wall
-    /// clock is only its lower bound, so it must never be read as a time.
+    /// The sequence number, which increases with each log entry and is an upper bound on all
+    /// fencing tokens. It is at least the wall-clock time, but must never be interpreted as a time.
     pub sequence: u64,
     /// The entries that a majority may not have merged yet, the oldest first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -134,7 +134,8 @@ pub enum Phase {
         /// The version of the proposal that the proposer already has, so that the acceptor need not
         /// send it. See [`Proposal::clone_unless_known`].
         known: ProposalVersion,
-        /// The largest log that the proposer's retransmission timeout allows for, in bytes.
+        /// The maximum size of the log in the reply, in bytes. The proposer's retransmission
+        /// timeout allows for this size.
         bytes_max: u32,
     },
     /// Asks the acceptor to accept this proposal, and to merge the chosen entries into its records.

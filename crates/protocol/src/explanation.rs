@@ -24,8 +24,8 @@ pub const DISK_BACKLOG_BYTES_MAX: usize = 128 << 20;
 /// The disk write backlog limit on a node with little memory.
 pub const DISK_BACKLOG_BYTES_MIN: usize = 64 << 20;
 
-/// The upper limit of [`reserve_floor`]: about the free space that two compactions of the largest
-/// size need.
+/// The upper limit of [`reserve_floor`], in bytes: roughly the free space needed by two
+/// maximum-size compactions.
 const FLOOR_BYTES_MAX: u64 = 3 << 30;
 
 /// Returns the part of the disk reserve that a layout change must leave free for compactions, in

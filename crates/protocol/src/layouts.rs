@@ -110,9 +110,9 @@ pub struct LayoutChange {
     /// from the previous layouts.
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
     pub bootstrapped: NodeSet,
-    /// The nodes that know that all nodes have finished bootstrap, and have handed over the vnodes
-    /// that they lose. The previous layouts retire once this set contains all nodes of the live
-    /// layouts, except dead ones.
+    /// The nodes that have finished the final sync: they know that bootstrap is complete
+    /// everywhere, and have handed over the vnodes that they lose. The previous layouts retire once
+    /// this set contains every node of the live layouts that is not dead.
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
     pub final_sync_done: NodeSet,
 }
@@ -323,8 +323,8 @@ pub enum LayoutReply {
     Summary(Box<LiveLayoutsSummary>),
 }
 
-/// Asks a node to propose the next layout. This is allowed even while the previous change is in
-/// progress, in which case nodes stop bootstrapping for that layout and bootstrap for the new one.
+/// Asks a node to propose the next layout. If a layout change is still in progress, nodes stop
+/// bootstrapping for it and bootstrap for the new layout instead.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ApplyLayoutRequest {
@@ -336,9 +336,9 @@ pub struct ApplyLayoutRequest {
     /// The nodes of the live layouts that are declared dead.
     #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
-    /// Whether to proceed even if acknowledged writes may be lost with the dead nodes, and even if
-    /// no majority of the nodes is left to choose the layout. In that case, all nodes that are not
-    /// dead choose it.
+    /// Whether to force the change even if the dead nodes may hold the only copies of acknowledged
+    /// writes. This also allows a change without a majority of the nodes, in which case all
+    /// surviving nodes must choose the layout.
     pub accept_loss: bool,
     /// Whether to proceed even if the numeric quorum of a bucket exceeds its new number of
     /// replicas. With `accept_loss`, a bucket may also lose its last region. It is then read-only,
@@ -347,7 +347,7 @@ pub struct ApplyLayoutRequest {
     /// The feature level to which to upgrade the cluster. An upgrade must not change anything else.
     /// `None` keeps the current level.
     pub feature_level: Option<u32>,
-    /// The keyspaces whose replication changes. All others keep theirs.
+    /// The replication changes to apply. Keyspaces that are not listed keep their replication.
     #[cfg_attr(test, proptest(strategy = "few_of(alteration())"))]
     pub alterations: Vec<ReplicationChange>,
 }

@@ -162,9 +162,9 @@ pub struct ScanRequest {
     pub bytes_max: u32,
     /// Whether to return the records.
     pub records: bool,
-    /// Keys that some replica has listed, in listing order. The reply includes their records even
-    /// if they have no visible value here, with digest 0. The coordinator merges the replies, and
-    /// needs the tombstones of values that another replica still has.
+    /// Keys whose records the reply must include even if they have no visible value here, in
+    /// listing order. Such an entry has digest 0. Another replica has listed these keys, and the
+    /// coordinator needs this replica's tombstones to merge the replies.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub listed: Vec<Bytes>,
     /// Whether the client requested a [superseded](crate::SupersededGenerations) generation.

@@ -33,7 +33,8 @@ pub struct LockClient {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum LockOperation {
-    /// Takes the lock, unless it has a live holder or an earlier live waiter.
+    /// Takes the lock, unless another client with an unexpired lease holds it or is ahead in the
+    /// queue.
     Acquire {
         /// The caller.
         client: LockClient,

@@ -17,8 +17,8 @@ use crate::repair::RepairSummary;
 /// The maximum number of Merkle tree ranges in one request. The reply for each range may contain
 /// 256 hashes or a few dozen keys.
 pub const RANGES_MAX: usize = 64;
-/// The maximum number of keys in a Merkle tree range for which a reply lists every key. For a range
-/// with more keys, the reply contains hashes.
+/// If a Merkle tree range has at most this many keys, a reply lists them. Otherwise, the reply
+/// contains the hashes of the subranges.
 pub const RANGE_KEYS_MAX: usize = 64;
 /// The maximum number of keys in one message.
 pub const MAINTENANCE_KEYS_MAX: usize = 256;
@@ -137,7 +137,8 @@ pub struct HandshakeRequest {
 pub struct HandshakeResponse {
     /// The version of the peer's newest layout.
     pub layout_version: u64,
-    /// Whether the peer has founded the cluster or learned its state, and was not restored since.
+    /// Whether the peer's cluster state can be trusted: the peer founded the cluster or learned its
+    /// state, and has not been restored since.
     pub is_intact: bool,
     /// The peer's bucket table. `None` if both tables are equal.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
@@ -159,8 +160,8 @@ pub struct RootRequest {
     /// Whether to return the vnode's dot clock. A sender that has lost state requests it, to adopt
     /// its dots.
     pub seen: bool,
-    /// If set, also requests the acceptor state of a linearizable vnode. The value is the proposal
-    /// version that the sender already has.
+    /// If set, also requests the Paxos acceptor state of a linearizable vnode. Holds the version of
+    /// the sender's own proposal.
     pub acceptor: Option<ProposalVersion>,
 }
 
@@ -376,8 +377,7 @@ pub struct DotStatuses {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum DotStatus {
-    /// The value is live on this replica, and the vnode is intact, so it is known to have all its
-    /// data.
+    /// The value is live on this replica, and the vnode is intact (known to have all its data).
     Live,
     /// The value is live on this replica, but the vnode is not intact. It may be bootstrapping, or
     /// recovering lost state.
@@ -388,8 +388,8 @@ pub enum DotStatus {
     Missing,
     /// This replica cannot determine the value's status.
     Unknown,
-    /// This replica never stored the value. One of its bootstrap sources had seen the value but no
-    /// longer had it.
+    /// This replica never stored the value, but adopted its dot during bootstrap, from a source
+    /// that had seen the value and no longer had it.
     BootstrappedWithout,
     /// This replica never stored the value and has lost no state, and none of its bootstrap sources
     /// had seen the value.

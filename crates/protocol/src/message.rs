@@ -49,8 +49,8 @@ pub struct Header {
     /// Whether a node forwarded the request for a client. A forwarded request is not forwarded
     /// again.
     pub forwarded: bool,
-    /// Whether all reachable primaries have rejected this forwarded linearizable request. A primary
-    /// that had rejected it only to defer to another primary then serves it.
+    /// Whether every reachable primary has rejected this forwarded linearizable request. If so, the
+    /// receiver serves it instead of deferring to another primary.
     pub is_last_resort: bool,
     /// The trace that the request belongs to.
     pub trace: Option<Trace>,
@@ -63,9 +63,9 @@ pub struct Header {
     /// such as `quorate cluster join`, or it reads the credentials for a node. Only such requests
     /// may access buckets whose names begin with [`RESERVED_PREFIX`](crate::RESERVED_PREFIX).
     pub is_admin: bool,
-    /// The credentials that authenticated the request: the end user's, then a gateway's. Each hop
-    /// appends the one that it has checked, and the limits of all of them apply. Empty for gets and
-    /// listings, and without authentication.
+    /// The credentials that authenticated the request: first the end user's, then the gateway's, if
+    /// any. Each hop appends the credential that it verified, and the limits of every credential
+    /// apply. Empty for gets and listings, and if authentication is disabled.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub principals: Vec<Principal>,
     /// Whether the value of this get counts against the frontends' response memory limit. The
@@ -107,10 +107,10 @@ pub enum ReplicaRequest {
     /// A message about layouts.
     Layout(Box<LayoutRequest>),
     /// Requests write ownership for the sender. The receiver replies once its own exclusive writes
-    /// have finished, and must request ownership back before it begins another.
+    /// have finished. It must regain ownership before it starts another exclusive write.
     Ownership(OwnershipId),
-    /// Announces that the sender is shutting down. The receiver stops forwarding requests to it,
-    /// and replies once the earlier ones have been answered.
+    /// Announces that the sender is shutting down. The receiver stops forwarding requests to the
+    /// sender, and replies once all previously forwarded requests have completed.
     Stopping,
     /// A Paxos request to an acceptor of a linearizable vnode.
     Consensus(Box<ConsensusRequest>),
@@ -153,8 +153,9 @@ pub struct MergeRequest {
     pub hint_for: Option<NodeId>,
     /// How the message reaches the replicas.
     pub route: Route,
-    /// For trimmed deltas: an encoded set of dots that must be live in the replica's records.
-    /// Otherwise it merges nothing, and replies with [`ReplicaReply::MissingDependencies`].
+    /// For trimmed deltas: an encoded set of dots that must be live in the replica's records. If
+    /// any is missing, the replica merges nothing and replies with
+    /// [`ReplicaReply::MissingDependencies`].
     #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub dependencies: Option<Bytes>,
 }
@@ -230,8 +231,8 @@ pub struct ReadRequest {
     /// Whether the read needs more than one replica, or belongs to a session. If so, a replica
     /// responds only once it knows that it has lost no state.
     pub strict: bool,
-    /// Whether to return hints: the receiver is a fallback, and returns what it stores of the key
-    /// for unreachable primaries.
+    /// Whether to read hints instead of the record. If so, the receiver is a fallback, and returns
+    /// the hints that it holds for this key.
     pub hinted: bool,
     /// The dots of values that the coordinator knows from the client's session or from hints, as an
     /// encoded set. Usually empty. If the replica has neither one of these values nor a tombstone
@@ -334,7 +335,7 @@ pub enum DecodeError {
     },
 }
 
-/// The message kinds that have no row in `messages!`, or that other code refers to.
+/// Named message kinds, for use outside the `messages!` table.
 pub(crate) mod kind {
     pub(crate) const CERTIFICATE: u8 = 13;
     pub(crate) const CERTIFICATE_RESPONSE: u8 = 14;

@@ -58,7 +58,8 @@ pub struct LongPoll {
     /// The cursor from the previous response. `None` in the first poll.
     pub position: Option<NotifyCursor>,
     /// How long the caller has been listening, in milliseconds. If its cursor is missing or
-    /// predates the node's last restart, it receives the messages from this period.
+    /// predates the node's last restart, the node returns the messages of the last `age_ms`
+    /// milliseconds.
     pub age_ms: u64,
     /// How long the node waits for changes, in milliseconds. It clamps this to 1 to 3 s.
     pub wait_ms: u32,
@@ -72,8 +73,8 @@ pub struct NotifyCursor {
     pub run: u64,
     /// The sequence number of the first notification that the listener has not received.
     pub next: u64,
-    /// Whether the node accepts no more messages, and the listener has received all of them. The
-    /// listener confirms this with its next poll.
+    /// Whether the backlog has ended: the node accepts no new messages, and the listener has
+    /// received every message. The listener acknowledges the end with its next poll.
     pub is_end: bool,
 }
 

@@ -57,9 +57,9 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether a primary must respond before a key counts as absent, and before a write that
-    /// depends on the value. Only an explicit `pr=0` accepts the hints of fallbacks alone (decision
-    /// 50).
+    /// Whether a primary must respond before a key is reported as absent, or before a write that
+    /// depends on the current value. Only with an explicit `pr=0` are responses from fallbacks
+    /// enough (decision 50).
     #[must_use]
     pub fn needs_primary(&self) -> bool {
         self.pr != Some(Quorum::Count(0))

@@ -26,10 +26,10 @@ impl Principal {
         !self.buckets.is_empty()
     }
 
-    /// The credential that is charged for a request with these
-    /// [principals](crate::Header::principals), usually the end user's. A gateway that is limited
-    /// to certain buckets may belong to a tenant, who could invent user names, so such a gateway is
-    /// charged itself.
+    /// Returns the credential whose quota is charged for a request with these
+    /// [principals](crate::Header::principals). This is usually the end user's. If the gateway's
+    /// credential is limited to certain buckets, the gateway is charged instead, because it may
+    /// belong to a tenant who could invent user names.
     #[must_use]
     pub fn quota_owner(principals: &[Principal]) -> Option<&str> {
         let limited = principals.iter().rfind(|principal| principal.is_limited());

@@ -25,8 +25,8 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The default maximum number of siblings that a key may have after a put.
 pub const SIBLINGS_MAX: usize = 64;
-/// The maximum total size of the siblings of one key when a put adds one, as a multiple of the
-/// largest value. Replicas send each other whole records, and a frame must hold the largest record.
+/// A put may grow the siblings of a key to at most this multiple of the value size limit. Replicas
+/// exchange whole records, so the largest record must fit into a frame.
 pub const SIBLINGS_BYTES_FACTOR: usize = 4;
 /// The maximum total size of the content type and metadata of one value, in bytes.
 pub const META_BYTES_MAX: usize = 16 * 1024;

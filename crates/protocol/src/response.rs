@@ -89,7 +89,7 @@ pub enum Response {
     /// The quorum was not reached. A read has no result. A write may have happened: see
     /// [`QuorumTimeout::may_have_written`].
     QuorumTimeout(QuorumTimeout),
-    /// The response to a request within a session. It contains any other response except a
+    /// The response to a request within a session. It wraps another response, which is never a
     /// rejection, a [`QuorumTimeout`] or an explained response.
     InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<SessionResponse>),
     /// The notifications of a node.
@@ -252,8 +252,8 @@ impl Response {
         }
     }
 
-    /// Whether this is a rejection, with or without an explanation, and the same request may
-    /// succeed at another node.
+    /// Whether this is a rejection that another node might not return for the same request. Also
+    /// checks a rejection that is wrapped in an explanation.
     #[must_use]
     pub fn may_succeed_elsewhere(&self) -> bool {
         match self {
@@ -390,8 +390,8 @@ pub enum Rejection {
     /// The bucket was dropped or created in the meantime. This is its new entry. A coordinator
     /// merges the entry into its bucket table. A client may retry at once.
     BucketChanged(Box<BucketEntry>),
-    /// The disk is nearly full, so the node refuses to store values from clients and from other
-    /// replicas. On a completely full disk, not even deletes could free space.
+    /// The disk is nearly full, so the node rejects new values from clients and from other
+    /// replicas. It keeps the remaining space because even deletes need some.
     DiskFull {
         /// The number of free bytes.
         free: u64,

@@ -27,11 +27,11 @@ impl Write {
                 let mut operations = change.operations.iter();
                 keeps_expiry && operations.all(|operation| tolerates_duplicate(operation, has_id))
             }
-            // A causal context does not make a retry safe, because the sender does not know the
-            // bucket kind. In an `lww` bucket, the duplicate gets a later timestamp and wins.
+            // Never retry these, even with a causal context. The bucket may be `lww`, where a
+            // delayed duplicate would get a later timestamp and win.
             Action::Put(_) | Action::Delete | Action::Expire(_) => false,
-            // The application must retry a lock operation itself, because it measures its lease
-            // from the last attempt.
+            // Leave lock retries to the application, which must measure its lease from the last
+            // attempt.
             Action::Lock(_) => false,
         };
         if !self.keys.iter().all(is_safe) {

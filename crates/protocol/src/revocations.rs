@@ -35,9 +35,9 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// Returns a certificate generation above those of all nodes that enrolled before this layout
-    /// version. Every node computes the same number for a node's removal, however late it learns of
-    /// the removal.
+    /// Returns the first certificate generation for a layout version. It exceeds the generation of
+    /// every node that enrolled under an earlier layout. It depends only on the version, so all
+    /// nodes revoke the same generations when a node is removed.
     #[must_use]
     pub fn first_generation_for_layout(layout_version: u64) -> u64 {
         // The gap between layout versions leaves room for manual revocations.

@@ -45,9 +45,9 @@ pub struct KeyWrite {
     /// The unmodified context of an earlier response for this key. The write then removes only the
     /// values in that response. An empty context means that the client has seen no value.
     ///
-    /// Without a context, a put replaces the values that its coordinator has, or in a session,
-    /// those that the session has seen. All other removals then remove what a read quorum returns
-    /// (rule R17).
+    /// Without a context, a put replaces the values that its coordinator has. In a session, it
+    /// instead replaces the values that the session has seen. Any other write without a context
+    /// removes what a quorum read returns (rule R17).
     #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub context: Option<Bytes>,
     /// A condition that must hold for the whole write to succeed. Only [`Condition::Unchanged`]
@@ -105,12 +105,11 @@ pub struct Change {
 
 /// The condition of a conditional write.
 ///
-/// The coordinator first checks the condition with a quorum read, and then checks its own replica
-/// again, atomically with the write. Of two concurrent conditional writes with the same
-/// coordinator, only one can succeed, so nodes route all conditional writes to one coordinator,
-/// except those with [`Present`](Condition::Present), which can all succeed. If nodes disagree
-/// about that coordinator, two writes may succeed and leave siblings, unless the bucket is
-/// linearizable.
+/// The coordinator checks the condition with a quorum read, and again on its own replica,
+/// atomically with the write. Nodes route all conditional writes of a key to one coordinator, so
+/// only one of two concurrent writes can succeed. Writes with [`Present`](Condition::Present) are
+/// exempt from this routing, because they can all succeed. If nodes disagree about the coordinator,
+/// two writes may succeed and leave siblings, unless the bucket is linearizable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Condition {

@@ -25,8 +25,7 @@ pub struct ValueBuffer {
     /// The value's item count and size in bytes when it was loaded or replaced.
     initial_size: (usize, usize),
     has_added: bool,
-    /// The stored size of the per-actor counter totals from which the value's numbers were summed,
-    /// in bytes.
+    /// The stored size of the value's counter totals (one per number and actor), in bytes.
     totals_bytes: usize,
     totals_bytes_max: usize,
 }

@@ -235,9 +235,9 @@ impl KeyCommand {
         matches!(self.command.effect, Effect::Counts)
     }
 
-    /// Whether these commands require the key's current value. Conditional commands, removals and
-    /// reads do. Increments and additions do not, because they merge with the value later; their
-    /// replies reflect only the known part of the value.
+    /// Whether any of these commands needs the key's current value. Conditional commands, removals
+    /// and reads need it. Increments and additions can be merged into the value later, although
+    /// their replies then reflect only the known part of the value.
     ///
     /// `is_present` is true if the key is known to have at least part of a value.
     pub fn any_needs_value<'a>(
@@ -252,8 +252,8 @@ impl KeyCommand {
             let is_unconditional = match command.command.name {
                 "hset" | "hmset" | "sadd" | "lpush" | "rpush" => true,
                 "zadd" => !has_condition(&command.arguments),
-                // Allow a plain EXPIRE on an existing key, or a rate limiter's counter would be
-                // created and never expire.
+                // Let an unconditional EXPIRE on an existing key run without the full value.
+                // Otherwise, a rate limiter could create its counter but fail to set the TTL.
                 "expire" | "pexpire" | "expireat" | "pexpireat" => {
                     is_present && is_plain_expiry(&command.arguments)
                 }

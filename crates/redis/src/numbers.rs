@@ -152,8 +152,8 @@ impl Decimal {
         Ok(Decimal((tenths + 5) / 10 * approximate.signum() as i128))
     }
 
-    /// Adds with wraparound. One actor's total can grow without bound while another actor subtracts
-    /// as much, and the sum of both totals is still correct.
+    /// Adds with wraparound. If one actor keeps incrementing and another keeps decrementing, their
+    /// totals may overflow, but their wrapping sum is still correct.
     #[must_use]
     pub fn plus(self, other: Decimal) -> Decimal {
         Decimal(self.0.wrapping_add(other.0))

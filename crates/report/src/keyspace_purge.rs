@@ -53,7 +53,8 @@ impl KeyspacePurgeState {
         let Some(report) = cluster.nodes.iter().find(|report| report.id == node.0) else {
             return Some(KeyspacePurgeState::Unreachable);
         };
-        // With another layout, the node may not know that its region left the keyspace.
+        // Count a node with a different layout version as still serving, because it may not know
+        // that its region left the keyspace.
         if report.layout_version != layout.version() {
             return Some(KeyspacePurgeState::Serving);
         }

@@ -32,8 +32,8 @@ impl KeyspaceDiff {
     ) -> KeyspaceDiff {
         let before = replica_assignments(live.newest(), keyspace);
         let after = replica_assignments(next, keyspace);
-        // During a change, only the nodes of the oldest live layout are guaranteed to have their
-        // data.
+        // Sample replica sizes from the oldest live layout, because during a layout change only its
+        // nodes are guaranteed to have their data.
         let id = keyspace.id();
         let stored = replica_assignments(&live.current, keyspace);
         let mut sample_bytes = 0;

@@ -47,8 +47,9 @@ impl Overview {
     /// Combines the status of the nodes with the layout. `now_s` is the caller's own clock, in
     /// seconds since the Unix epoch. Pass 0 if the caller has no clock or is one of the nodes.
     ///
-    /// The availability is only filled in for a healthy cluster. Otherwise, computing it requires
-    /// the live layouts and their history, which are large: see [`Overview::check_availability`].
+    /// The `availability` field is filled in only for a healthy cluster. For any other cluster,
+    /// call [`Overview::check_availability`], which needs the live layouts and their history. These
+    /// are too large to fetch every time.
     #[must_use]
     pub fn new(status: &ClusterStatus, layout: &Layout, now_s: u64) -> Overview {
         let load = replicas_by_node(layout);
@@ -57,7 +58,8 @@ impl Overview {
         let local_region = layout
             .node_by_name(&status.node)
             .map_or("", |spec| spec.region.as_str());
-        // A node behind a saturated link may respond too late, although it is connected.
+        // Whether a node is connected, but may have responded too late because it is behind a
+        // saturated link.
         let is_late = |node: &NodeSpec| {
             let mut reporter = status
                 .nodes
@@ -112,12 +114,12 @@ impl Overview {
         let redundancy = health::redundancy::warnings(status, layout);
         let machines = MachineMap::from_specs(layout.nodes());
         warnings.extend(Warning::group_by_machine(&redundancy, &machines));
-        // Detecting removed replicas requires the layout history, which is fetched with the live
-        // layouts.
+        // Leave the availability unset if replicas may have been removed. The caller then fetches
+        // the layout history and calls `check_availability`, which detects the removal.
         let availability = if health::redundancy::may_have_reduced_replicas(layout) {
             None
         } else {
-            Availability::if_unrestricted(status, layout)
+            Availability::full_if_unrestricted(status, layout)
         };
         Overview {
             cluster: layout.cluster().to_string(),
@@ -147,9 +149,10 @@ impl Overview {
         }
     }
 
-    /// Computes the availability, puts a warning for each outage before all others, and checks for
-    /// removed replicas. Call this if [`Overview::availability`] is `None`, with the same `status`
-    /// as for [`Overview::new`].
+    /// Fills in [`Overview::availability`] and adds the related warnings. Outage warnings are
+    /// inserted at the front of the list, and warnings about removed replicas are appended.
+    ///
+    /// Call this if [`Overview::new`] left the field `None`, and pass the same `status`.
     pub fn check_availability(&mut self, status: &ClusterStatus, known: &NodeLayoutStatus) {
         let cut_off: BTreeSet<NodeId> = self
             .nodes
@@ -214,7 +217,8 @@ fn replicas_by_node(layout: &Layout) -> BTreeMap<NodeId, u32> {
     counts
 }
 
-/// Whether a node is unreachable from the queried node, but reachable from one that monitors it.
+/// Whether a node is unreachable from the queried node, but reachable from another node that
+/// monitors it.
 fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
     let cannot_reach = |observer: &NodeStatus| observer.unreachable.contains(&node.name);
     let monitors = |observer: &NodeStatus| {

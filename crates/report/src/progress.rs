@@ -236,7 +236,7 @@ impl LayoutProgress {
             .nodes
             .iter()
             .filter(|n| n.role != LayoutRole::Dead && is_unfinished(n));
-        let names = abbreviated_list(nodes.map(|n| n.name.clone()).collect())?;
+        let names = format_abbreviated_list(nodes.map(|n| n.name.clone()).collect())?;
         Some(format!("{work} pending on {names}."))
     }
 
@@ -257,8 +257,9 @@ impl LayoutProgress {
     /// A one-line summary, which names the nodes that block the change.
     #[must_use]
     pub fn describe(&self) -> String {
-        let waits = abbreviated_list(self.stalls().into_iter().flat_map(|s| s.nodes).collect())
-            .map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
+        let waits =
+            format_abbreviated_list(self.stalls().into_iter().flat_map(|s| s.nodes).collect())
+                .map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
         match self.stage {
             LayoutStage::Bootstrapping => {
                 let activity = if self.paused {
@@ -299,7 +300,7 @@ impl LayoutProgress {
 }
 
 /// Joins the first [`NAMED_MAX`] items and appends a count of the rest. Returns `None` if empty.
-fn abbreviated_list(mut items: Vec<String>) -> Option<String> {
+fn format_abbreviated_list(mut items: Vec<String>) -> Option<String> {
     if items.len() > NAMED_MAX {
         let others = items.split_off(NAMED_MAX);
         items.push(format!("{} more", others.len()));

@@ -274,7 +274,8 @@ impl LayoutPlan {
             let before = partitions_in(|diff| &diff.before);
             let after = partitions_in(|diff| &diff.after);
             partitions_moved += count(&partitions_in(|diff| &diff.gained));
-            // A keyspace that has no replicas in the node's region yet is copied from other
+            // Count the bytes copied within and between regions separately, because the rates
+            // differ. A keyspace that has no replicas in the node's region is copied from other
             // regions.
             let mut bytes_within = 0;
             let mut bytes_between = 0;

@@ -42,7 +42,8 @@ pub(crate) fn diagnose_stall(
             None => stall_warning(WarningCode::NodeDown, name, "is not responding"),
         });
     };
-    // Every node soon reports the same leaving buckets, so only the first one produces a warning.
+    // Warn about leaving buckets only for the first node, because all nodes soon report the same
+    // buckets.
     let mut members = status
         .nodes
         .iter()

@@ -82,7 +82,7 @@ pub(crate) fn arrange(
     {
         while arrangement.reorder() | arrangement.swap_between_lists(&mut trials) {}
     } else {
-        // Every order within the preference lists is allowed, so reordering alone suffices to
+        // No replica is fixed in place, so reordering within each preference list suffices to
         // balance them.
         while arrangement.reorder() {}
     }
@@ -145,9 +145,10 @@ impl<'a> ReplicaOrdering<'a> {
         self.members[replica.member].zone
     }
 
-    /// Reorders the list so that its zones are interleaved, and otherwise preserves its order. A
-    /// list without kept replicas has no order yet, so each position gets the member that has the
-    /// fewest replicas up to that position, relative to its total.
+    /// Reorders a preference list so that its zones are interleaved, and otherwise preserves its
+    /// order. If no replica was kept from the previous layout, there is no order to preserve. Each
+    /// position then gets the member with the smallest fraction of its replicas up to that
+    /// position.
     fn interleave_zones(&self, mut list: Vec<Replica>) -> Vec<Replica> {
         let is_unordered = list.iter().all(|replica| !replica.kept);
         let mut ordered: Vec<Replica> = Vec::with_capacity(list.len());
@@ -164,8 +165,8 @@ impl<'a> ReplicaOrdering<'a> {
                         if !is_unordered {
                             return a.cmp(&b);
                         }
-                        // Compare the members by the fraction of their replicas that is already
-                        // within this list prefix.
+                        // Prefer the member with the smaller fraction of its replicas in this
+                        // preference list prefix.
                         let a = list[a].member;
                         let b = list[b].member;
                         let x = self.prefix_count(a, position);
@@ -270,8 +271,8 @@ impl<'a> ReplicaOrdering<'a> {
                     let mut list = self.lists[p].clone();
                     list[i].member = y.member;
                     list[j].member = x.member;
-                    // `from` is not swapped: it records the previous owner of a position, and a
-                    // member may only return to its own position.
+                    // Swap only the members, not `from`. That field records a position's previous
+                    // owner, which may return only to that position.
                     if self.is_valid(&list) {
                         self.swap_counts(x.member, i, y.member, j);
                         self.lists[p] = list;
@@ -283,8 +284,9 @@ impl<'a> ReplicaOrdering<'a> {
         improved
     }
 
-    /// Swaps replicas between pairs of lists if that spreads the changes better, or improves the
-    /// balance at equal spread. Returns whether any swap was made.
+    /// Swaps replicas between pairs of preference lists. A swap must spread the replica moves more
+    /// evenly over the partitions, or improve the balance without worsening that spread. Returns
+    /// whether any swap was made.
     fn swap_between_lists(&mut self, trials: &mut usize) -> bool {
         let mut improved = false;
         for p in 0..self.lists.len() {
@@ -301,7 +303,8 @@ impl<'a> ReplicaOrdering<'a> {
                         if q == p || self.lists[p][i].kept {
                             continue;
                         }
-                        improved |= self.try_give_back(p, i, q, j) || self.try_exchange(p, i, q, j);
+                        improved |= self.try_return_to_previous_owner(p, i, q, j)
+                            || self.try_exchange(p, i, q, j);
                     }
                 }
             }
@@ -309,9 +312,10 @@ impl<'a> ReplicaOrdering<'a> {
         improved
     }
 
-    /// Tries to return the replica at `(p, i)` to its previous owner, and to let its new owner take
-    /// over that node's replica at `(q, j)` instead. Returns whether it did.
-    fn try_give_back(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
+    /// Tries to return the replica at position `i` of preference list `p` to its previous owner. In
+    /// exchange, the new owner takes the previous owner's replica at position `j` of list `q`.
+    /// Returns whether the swap was made.
+    fn try_return_to_previous_owner(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
         let taken = self.lists[p][i];
         let other = self.lists[q][j];
         if !other.kept || taken.from != Some(other.member) || self.list_contains(q, taken.member) {

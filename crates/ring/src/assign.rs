@@ -22,13 +22,13 @@ pub(crate) struct Region {
     pub(crate) replica_count: usize,
     /// The region's nodes, sorted by id.
     pub(crate) members: Vec<Member>,
-    /// Each partition's list in the previous layout, as indexes into `members`. `None` is a replica
-    /// on a node that has left. Empty if there is no previous layout.
+    /// Each partition's preference list in the previous layout, as indexes into `members`. `None`
+    /// is a replica on a node that has left. Empty if there is no previous layout.
     pub(crate) previous: Vec<Vec<Option<usize>>>,
 }
 
 impl Region {
-    /// Returns the ordered list of each partition, as indexes into `members`.
+    /// Returns the preference list of each partition, as indexes into `members`.
     pub(crate) fn assign(&self) -> Vec<Vec<usize>> {
         let bounds = ZoneBounds::new(&self.members, self.replica_count);
         let mut shares =
@@ -97,8 +97,8 @@ impl Region {
         let zones = bounds.most.len();
         let nodes = self.members.len();
         let total = self.partitions * self.replica_count;
-        // A node's minimum share takes priority over minimising moves, so a shortfall of one
-        // replica costs more than moving every replica of the region.
+        // Make missing a node's minimum share by one replica cost more than moving every replica of
+        // the region, so that shares take priority over minimising moves.
         let shortfall = total as i64 + 1;
 
         const SOURCE: usize = 0;
@@ -155,8 +155,8 @@ impl Region {
                 .copied()
                 .filter(|&v| !previous.contains(&Some(v)))
                 .collect();
-            // If the lists shrink, more positions are vacated than needed, and the last ones are
-            // dropped.
+            // Fill the vacated positions in order. If the preference list shrinks, the last vacated
+            // positions are dropped.
             let mut list = Vec::with_capacity(self.replica_count);
             for &previous_owner in previous {
                 match previous_owner {

@@ -50,8 +50,8 @@ pub struct Keyspace {
     pub is_linearizable: bool,
     /// The name that a client chose, if any.
     pub name: Option<String>,
-    /// Distinguishes this keyspace from others that had the same initial properties but were
-    /// altered since.
+    /// Distinguishes this keyspace from older ones that had the same initial properties but whose
+    /// replication has since changed.
     pub salt: u16,
 }
 
@@ -83,7 +83,7 @@ impl Keyspace {
         spec::check_replication_factor(n)?;
         Ok(Keyspace {
             n,
-            regions: checked_regions(regions)?,
+            regions: normalize_regions(regions)?,
             is_linearizable: false,
             name: None,
             salt: 0,
@@ -176,7 +176,7 @@ impl Keyspace {
 }
 
 /// Validates and sorts a keyspace's regions, and removes duplicates.
-pub(crate) fn checked_regions(
+pub(crate) fn normalize_regions(
     regions: Option<Vec<String>>,
 ) -> Result<Option<Vec<String>>, LayoutError> {
     let Some(mut names) = regions else {

@@ -17,9 +17,9 @@ use std::sync::Arc;
 /// Two layouts are equal if their [`digest`](Layout::digest)s are. A clone is cheap, because a
 /// layout never changes and all clones share its data.
 ///
-/// Deserialising checks only what this code relies on, for example that each replica is a known
-/// node. A later version may allow what [`Layout::first`] and [`Layout::next`] reject, and clients
-/// must still understand its layouts.
+/// Deserialising checks only the invariants that this code relies on, for example that each replica
+/// is a known node. It is more lenient than [`Layout::first`] and [`Layout::next`], because clients
+/// must be able to read layouts from later releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawLayout", into = "RawLayout")]
 pub struct Layout {
@@ -63,7 +63,7 @@ impl Layout {
     /// bounds.
     pub fn first(cluster: ClusterId, spec: LayoutSpec) -> Result<Layout, LayoutError> {
         spec.check()?;
-        let nodes = spec::sorted_nodes(spec.nodes)?;
+        let nodes = spec::validate_and_sort_nodes(spec.nodes)?;
         let unassigned = Layout {
             digest: [0; 32],
             version: 1,
@@ -98,24 +98,25 @@ impl Layout {
 
     /// Like [`Layout::next`], and also changes the replication of keyspaces.
     ///
-    /// The lists of a region are as long as the greatest `n` of its altered keyspaces, and at least
-    /// as long as [`Layout::replicas`], so that the replicas of an altered keyspace are balanced
-    /// and spread over the zones. Lists grow and shrink at their ends, which keyspaces with fewer
-    /// replicas do not use.
+    /// A region's preference lists are as long as the greatest `n` of its altered keyspaces, and at
+    /// least as long as [`Layout::replicas`]. The replicas of an altered keyspace are therefore
+    /// balanced and spread over the zones. The lists grow and shrink at their ends, which does not
+    /// affect keyspaces with fewer replicas.
     ///
     /// # Errors
     ///
-    /// As [`Layout::next`], and a [`LayoutError`] if an alteration is impossible with these nodes.
+    /// As [`Layout::next`], and a [`LayoutError`] if a replication change is impossible with these
+    /// nodes.
     pub fn next_altered(
         &self,
         nodes: Vec<NodeSpec>,
         alterations: &[ReplicationChange],
     ) -> Result<Layout, LayoutError> {
         let version = self.next_version()?;
-        let nodes = spec::sorted_nodes(nodes)?;
+        let nodes = spec::validate_and_sort_nodes(nodes)?;
         let unassigned = Layout {
             version,
-            table: Arc::new(self.next_table(&nodes, alterations)?),
+            table: Arc::new(self.next_replication_table(&nodes, alterations)?),
             nodes: nodes.into(),
             ..self.clone()
         };
@@ -132,7 +133,7 @@ impl Layout {
             version: self.next_version()?,
             ..self.clone()
         };
-        Ok(next.with_level(level))
+        Ok(next.with_feature_level(level))
     }
 
     fn next_version(&self) -> Result<u64, LayoutError> {
@@ -171,9 +172,9 @@ impl Layout {
         self.with_digest()
     }
 
-    /// Rebalances a region's previous replica `lists` if they are about to grow to `replicas`.
-    /// Lists grow at their ends, so joining nodes would otherwise get no data from keyspaces with
-    /// fewer replicas (rule A5). Growth up to the default `n` needs no rebalancing.
+    /// Rebalances a region's previous preference `lists` before they grow to length `replicas`.
+    /// Otherwise, joining nodes would only be appended, and get no data from keyspaces with fewer
+    /// replicas (rule A5). Growth up to the default `n` needs no rebalancing.
     fn rebalance_before_growth(
         &self,
         machines: &Machines,
@@ -191,7 +192,8 @@ impl Layout {
                 .into_iter()
                 .map(|index| self.node_id(index))
                 .collect();
-            // A displaced node moves to the end of the list, which requires no data transfer.
+            // Put the rebalanced nodes first and the displaced nodes after them. A displaced node
+            // that stays in the preference list needs no data transfer.
             list.retain(|node| !balanced.contains(node));
             list.splice(..0, balanced);
             list.truncate(replicas);
@@ -199,7 +201,7 @@ impl Layout {
     }
 
     /// Sets the feature level and recomputes the digest.
-    fn with_level(mut self, level: u32) -> Layout {
+    fn with_feature_level(mut self, level: u32) -> Layout {
         self.level = level;
         self.with_digest()
     }
@@ -209,8 +211,9 @@ impl Layout {
         self.version
     }
 
-    /// The feature level: nodes store and send only what all versions with this level can read. It
-    /// never decreases. A layout of a later level may have fields unknown to this version.
+    /// Returns the feature level. Nodes store and send only data that every release supporting this
+    /// level can read. The level never decreases. A layout of a higher level may have fields that
+    /// this release does not know.
     pub fn feature_level(&self) -> u32 {
         self.level
     }
@@ -332,8 +335,8 @@ impl Layout {
             hash_text(&mut hasher, &node.http);
             hash_text(&mut hasher, node.machine.as_deref().unwrap_or_default());
         }
-        // The regions and the lengths of their replica lists follow from the nodes, so they need
-        // not be hashed.
+        // Hash only the replicas. The regions and the lengths of their preference lists follow from
+        // the nodes.
         for ring in self.rings.iter() {
             for &index in ring.lists().flatten() {
                 hasher.update(&self.node_id(index).0.to_be_bytes());
@@ -412,7 +415,7 @@ impl TryFrom<RawLayout> for Layout {
         }
         let mut rings = Vec::with_capacity(regions.len());
         for ((region, machines), lists) in regions.iter().zip(raw.replica_lists.values()) {
-            let lists = checked_lists(region, &nodes, partitions, lists)?;
+            let lists = validate_preference_lists(region, &nodes, partitions, lists)?;
             rings.push(Ring::new(region, machines, &lists));
         }
         let table = ReplicationTable {
@@ -421,7 +424,7 @@ impl TryFrom<RawLayout> for Layout {
         };
         let layout = Layout {
             digest: [0; 32],
-            table: Arc::new(table.checked()?.for_nodes(&nodes)),
+            table: Arc::new(table.normalize()?.for_nodes(&nodes)),
             version: raw.version,
             level: raw.level,
             cluster: raw.cluster,
@@ -435,7 +438,7 @@ impl TryFrom<RawLayout> for Layout {
 }
 
 /// Validates one region's replica lists, and converts their node ids to indexes into `nodes`.
-fn checked_lists(
+fn validate_preference_lists(
     region: &str,
     nodes: &[NodeSpec],
     partitions: usize,
@@ -453,11 +456,13 @@ fn checked_lists(
     (0..)
         .map(Partition)
         .zip(lists)
-        .map(|(partition, list)| checked_list(region, nodes, replica_count, partition, list))
+        .map(|(partition, list)| {
+            validate_preference_list(region, nodes, replica_count, partition, list)
+        })
         .collect()
 }
 
-fn checked_list(
+fn validate_preference_list(
     region: &str,
     nodes: &[NodeSpec],
     replica_count: usize,

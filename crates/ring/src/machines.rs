@@ -35,8 +35,8 @@ pub(crate) fn group_by_region(nodes: &[NodeSpec]) -> BTreeMap<&str, Machines> {
     sorted
 }
 
-/// The ordered replicas of each partition in one region. `previous` has the lists of the previous
-/// layout, and is empty if there is none.
+/// Returns the preference list of each partition in one region. `previous` holds the preference
+/// lists of the previous layout, and is empty if there is none.
 pub(crate) fn assign(
     nodes: &[NodeSpec],
     machines: &Machines,
@@ -85,7 +85,7 @@ pub(crate) fn assign(
     };
     let shared_machines = machines.iter().enumerate().filter(|(_, m)| m.len() > 1);
     for (machine_index, machine) in shared_machines.clone() {
-        spread_losses(
+        balance_released_partitions(
             &region,
             &mut by_machine,
             machine_index,
@@ -98,8 +98,8 @@ pub(crate) fn assign(
         .iter()
         .map(|list| list.iter().map(|&machine| machines[machine][0]).collect())
         .collect();
-    // Divide each machine's partitions among its nodes, as for a region with one replica. Each list
-    // position is divided separately, because the first node of a list gets most requests.
+    // Divide each machine's partitions among its nodes. Balance each preference list position
+    // separately, because the first node of a list gets most requests.
     for (machine_index, machine) in shared_machines {
         let partitions_at = |position: usize| {
             (0..partitions)
@@ -184,11 +184,11 @@ impl ReplicaRankCounts {
 /// Chooses which partitions a machine gives up, so that its nodes keep fair shares. `holder`
 /// returns the machine's node that previously held a partition.
 ///
-/// This is a local search by swaps: the machine keeps a partition that it was to lose, and that
-/// partition's new owner takes another one at the same list position. A swap changes neither the
-/// shares of machines nor the number of moves. Each swap lowers a marginal load, so the search
+/// This is a local search. In each swap, the machine keeps a partition that it would have lost, and
+/// gives up another one at the same preference list position instead. A swap changes neither the
+/// machines' shares nor the number of moves. Each swap lowers a marginal load, so the search
 /// terminates.
-fn spread_losses(
+fn balance_released_partitions(
     region: &Region,
     lists: &mut [Vec<usize>],
     machine: usize,
@@ -216,8 +216,8 @@ fn spread_losses(
         }
     }
     let zone = |member: usize| region.members[member].zone;
-    // Replicas stay spread over the zones if the list position keeps its zone, or gets a zone that
-    // the list lacks.
+    // To preserve the zone spread, a member may take a preference list position only if it is in
+    // the same zone as the current holder, or in a zone that the list lacks.
     let fits = |list: &[usize], position: usize, member: usize| {
         let is_new_zone = list.iter().all(|&other| zone(other) != zone(member));
         is_new_zone || zone(list[position]) == zone(member) && !list.contains(&member)

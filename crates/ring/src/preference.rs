@@ -10,9 +10,9 @@ use crate::ring::Ring;
 /// node of the layout exactly once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreferenceList {
-    /// The nodes that own the data. The home region comes first, and the others follow by age. Each
-    /// region of the keyspace has `n` primaries on different machines, or one per machine if it has
-    /// fewer machines.
+    /// The nodes that own the data. The home region comes first, then the other regions, oldest
+    /// first. Each region of the keyspace has `n` primaries on different machines, or one per
+    /// machine if it has fewer machines.
     pub primaries: Vec<NodeId>,
     /// All other nodes, in the order in which they replace a primary that is down. The nodes in the
     /// keyspace's regions come first, then those in other regions. Within each of these two parts,
@@ -37,7 +37,8 @@ impl Layout {
             .collect()
     }
 
-    /// The rings of the regions with replicas: the home region first, then the others by age.
+    /// Returns the rings of the regions with replicas: the home region, then the others, oldest
+    /// first.
     fn replica_rings<'a>(&'a self, replication: &'a Replication) -> impl Iterator<Item = &'a Ring> {
         let home = replication.home.as_ref();
         let others = self

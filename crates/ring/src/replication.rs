@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::LayoutError;
 use crate::ids::KeyspaceId;
-use crate::keyspace::{Keyspace, checked_regions};
+use crate::keyspace::{Keyspace, normalize_regions};
 use crate::layout::Layout;
 use crate::spec::{self, NodeSpec};
 
-/// The maximum number of keyspaces that were ever altered. Each takes a row in every layout.
+/// The maximum number of keyspaces whose replication was ever changed. Each takes a row in every
+/// layout.
 pub const ALTERED_KEYSPACES_MAX: usize = 1024;
 
 /// The replication settings of a keyspace.
@@ -47,7 +48,7 @@ pub struct ReplicationChange {
     pub to: Replication,
 }
 
-/// The regions of a layout in the order of their age, and the rows of the altered keyspaces.
+/// A layout's regions, oldest first, and the replication settings of each altered keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicationTable {
     /// The regions that have nodes, the oldest first.
@@ -56,9 +57,9 @@ pub(crate) struct ReplicationTable {
 }
 
 impl ReplicationTable {
-    /// Updates the table for these nodes, which must be sorted by id. New regions come last, in the
-    /// order of their first nodes. A keyspace whose home region has left the cluster gets its
-    /// oldest region as the new home region.
+    /// Updates the table for these nodes, which must be sorted by id. New regions are appended in
+    /// the order of their lowest node ids. If a keyspace's home region has left the cluster, the
+    /// keyspace's oldest remaining region becomes its home region.
     pub(crate) fn for_nodes(mut self, nodes: &[NodeSpec]) -> Self {
         let mut regions: Vec<String> = Vec::new();
         let kept = self
@@ -84,13 +85,13 @@ impl ReplicationTable {
     }
 
     /// Checks the bounds of the table, and sorts the regions of each row.
-    pub(crate) fn checked(mut self) -> Result<Self, LayoutError> {
+    pub(crate) fn normalize(mut self) -> Result<Self, LayoutError> {
         if self.rows.len() > ALTERED_KEYSPACES_MAX {
             return Err(LayoutError::TooManyAlteredKeyspaces);
         }
         for row in self.rows.values_mut() {
             spec::check_replication_factor(row.n)?;
-            row.regions = checked_regions(row.regions.take())?;
+            row.regions = normalize_regions(row.regions.take())?;
         }
         Ok(self)
     }
@@ -139,7 +140,7 @@ impl Layout {
     }
 
     /// Returns the replication table for the next layout, which has these nodes.
-    pub(crate) fn next_table(
+    pub(crate) fn next_replication_table(
         &self,
         nodes: &[NodeSpec],
         alterations: &[ReplicationChange],
@@ -149,19 +150,19 @@ impl Layout {
             let before = self.replication(keyspace);
             let row = Replication {
                 n: to.n,
-                regions: checked_regions(to.regions.clone())?,
+                regions: normalize_regions(to.regions.clone())?,
                 home: to.home.clone().or_else(|| before.home.clone()),
             };
-            check_alteration(keyspace, &before, to, nodes)?;
+            validate_replication_change(keyspace, &before, to, nodes)?;
             table.rows.insert(keyspace.id(), row);
         }
-        Ok(table.checked()?.for_nodes(nodes))
+        Ok(table.normalize()?.for_nodes(nodes))
     }
 }
 
-/// Checks that a keyspace can have the replication `to` on these nodes. An `n` or a region that it
-/// had `before` remains valid, even if nodes have left since.
-fn check_alteration(
+/// Validates the new replication `to` of a keyspace against these nodes. A replication factor or
+/// region that is unchanged from `before` is accepted even if nodes have left since.
+fn validate_replication_change(
     keyspace: &Keyspace,
     before: &Replication,
     to: &Replication,

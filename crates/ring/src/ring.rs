@@ -39,9 +39,9 @@ impl Ring {
         }
         let members = order.len();
         let mut orders = vec![0; lists.len() * members];
-        // Walk the ring backwards twice. A partition's order is its successor's, with its own
-        // replicas moved to the front. The first pass only finds the order that the last partition
-        // wraps around to.
+        // Compute each partition's node order from its successor's, by moving its own replicas to
+        // the front. Walk the ring backwards twice, because the last partition's successor is the
+        // first partition.
         for partition in (0..lists.len()).rev().chain((0..lists.len()).rev()) {
             let list = &lists[partition];
             let others = order.iter().filter(|node| !list.contains(node));

@@ -24,8 +24,8 @@ pub const DEFAULT_REPLICAS: u8 = 3;
 /// of nodes.
 pub const MAX_NODES: usize = 1024;
 
-/// Maximum length of the name of a node, region or zone, in bytes: that of a DNS label, because
-/// names usually are DNS labels.
+/// Maximum length of a node, region or zone name, in bytes. It matches the limit for DNS labels,
+/// which are common as names.
 const NAME_BYTES_MAX: usize = 63;
 
 /// Maximum length of an address in bytes: at most 253 for a DNS name, and at most 6 for a colon and
@@ -115,7 +115,7 @@ impl LayoutSpec {
         }
     }
 
-    /// Checks everything but the nodes. [`sorted_nodes`] checks those.
+    /// Checks everything but the nodes. [`validate_and_sort_nodes`] checks those.
     pub(crate) fn check(&self) -> Result<(), LayoutError> {
         if !self.partitions.is_power_of_two() || self.partitions > MAX_PARTITIONS {
             return Err(LayoutError::Partitions(self.partitions));
@@ -125,7 +125,7 @@ impl LayoutSpec {
 }
 
 /// Returns the nodes of a new layout sorted by id, or an error for the first invalid one.
-pub(crate) fn sorted_nodes(nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutError> {
+pub(crate) fn validate_and_sort_nodes(nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutError> {
     if nodes.len() > MAX_NODES {
         return Err(LayoutError::TooManyNodes(nodes.len()));
     }

@@ -76,8 +76,7 @@ pub(crate) type OnEvent = Box<dyn Fn(CommitEvent) + Send>;
 #[derive(Debug, Default)]
 struct Inbox {
     waiting: Vec<QueuedBatch>,
-    /// The latest free space report that the committer has not handled yet. It requests space
-    /// reclamation.
+    /// A pending request to reclaim space, with the latest free space measurement.
     disk: Option<DiskSpace>,
     /// Whether the committer sleeps. `push` wakes it only in this case, because each wake-up costs
     /// a system call.
@@ -232,7 +231,8 @@ impl<L: Log> CommitterThread<L> {
     fn wait_for_commit_delay(&mut self) {
         let pause = mem::take(&mut self.gather_for);
         if !pause.is_zero() {
-            // `idle` is false, so `push` does not end this wait.
+            // New batches do not interrupt this wait, because `push` notifies only if `idle` is
+            // set.
             let inbox = self.shared.inbox();
             let wait = self
                 .shared
@@ -278,8 +278,8 @@ impl<L: Log> CommitterThread<L> {
                 self.gather_for = commit_delay(batches.len(), started.elapsed());
             }
         } else if sync && self.durable_up_to.synced.0 + 1 < first.0 {
-            // These batches are empty, but an earlier batch still needs a sync, whichever thread
-            // wrote it.
+            // There is nothing to write, but sync anyway to cover earlier batches, including those
+            // written by another thread.
             self.log.sync()?;
         }
         self.durable_up_to.written = last;

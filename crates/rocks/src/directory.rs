@@ -143,7 +143,7 @@ pub enum OpenError {
 }
 
 /// Returns a function that wraps an I/O error in [`OpenError::Io`].
-pub(crate) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
+pub(crate) fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
     move |source| OpenError::Io {
         doing,
@@ -180,8 +180,8 @@ impl Directory {
     /// Locks the directory for this process. Creates it if it is missing, and starts initializing
     /// it if it is empty.
     pub(crate) fn claim(dir: &Path, supported: SupportedVersions) -> Result<Directory, OpenError> {
-        // Inspect the directory before it is locked as well as after, because creating the lock
-        // file would already change it.
+        // Inspect the directory before locking it, so that no lock file is created in a directory
+        // that is rejected. It is inspected again under the lock.
         inspect(dir, supported)?;
         create_private_dir(dir)?;
         let lock = take_lock(dir)?;
@@ -200,7 +200,7 @@ impl Directory {
         // merely lacks the process id.
         match write_pid(&directory._lock) {
             Err(error) if !is_transient(&error.to_string()) => {
-                return Err(failed("write", &dir.join(LOCK_FILE))(error));
+                return Err(io_error("write", &dir.join(LOCK_FILE))(error));
             }
             _ => {}
         }
@@ -231,7 +231,7 @@ impl Directory {
     /// Marks the directory as complete. Call it once the database exists.
     pub(crate) fn mark_complete(&mut self) -> Result<(), OpenError> {
         let draft = self.dir.join(FORMAT_DRAFT);
-        std::fs::rename(&draft, self.dir.join(FORMAT_FILE)).map_err(failed("rename", &draft))?;
+        std::fs::rename(&draft, self.dir.join(FORMAT_FILE)).map_err(io_error("rename", &draft))?;
         sync_dir(&self.dir)?;
         self.fresh = false;
         Ok(())
@@ -251,10 +251,10 @@ impl Directory {
     /// success.
     pub(crate) fn sync_logs(&self) -> Result<(), OpenError> {
         let database = self.database_path();
-        for path in files::list(&database, "log").map_err(failed("read", &database))? {
+        for path in files::list(&database, "log").map_err(io_error("read", &database))? {
             File::open(&path)
                 .and_then(|log| log.sync_data())
-                .map_err(failed("sync", &path))?;
+                .map_err(io_error("sync", &path))?;
         }
         Ok(())
     }
@@ -271,7 +271,7 @@ impl Directory {
             )?;
             file.sync_all()
         };
-        write().map_err(failed("write", &draft))?;
+        write().map_err(io_error("write", &draft))?;
         sync_dir(&self.dir)
     }
 }
@@ -281,11 +281,11 @@ fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError>
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(State::Fresh),
-        Err(error) => return Err(failed("read", dir)(error)),
+        Err(error) => return Err(io_error("read", dir)(error)),
     };
     let mut names = Vec::new();
     for entry in entries {
-        let name = entry.map_err(failed("read", dir))?.file_name();
+        let name = entry.map_err(io_error("read", dir))?.file_name();
         names.push(name.to_string_lossy().into_owned());
     }
     names.sort_unstable();
@@ -305,8 +305,8 @@ fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError>
                 since,
             });
         }
-        // If RocksDB were allowed to create a database, it would create an empty one where CURRENT
-        // is missing.
+        // Report a missing CURRENT file as corruption, so that RocksDB never replaces the lost
+        // database with an empty one.
         if !dir.join(DATABASE).join("CURRENT").exists() {
             return Err(OpenError::Corrupt {
                 dir: dir.to_owned(),
@@ -316,7 +316,7 @@ fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError>
         return Ok(State::Complete(level));
     }
 
-    // LAST_RUN is written only once the directory is complete, so FORMAT must have existed.
+    // If LAST_RUN exists, FORMAT was lost, because LAST_RUN is written only after FORMAT.
     if dir.join(DATABASE).join(files::LAST_RUN).exists() {
         return Err(OpenError::Corrupt {
             dir: dir.to_owned(),
@@ -324,10 +324,11 @@ fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError>
         });
     }
 
-    // `lost+found` exists if the directory is the root of a file system.
+    // Allow `lost+found`, which exists if the directory is the root of a file system.
     let mut known_names = vec![LOCK_FILE, FORMAT_DRAFT, START_FILE, "lost+found"];
     if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT, supported.format)?.is_some() {
-        // FORMAT.new is synced before the database is created.
+        // Allow a database directory too, because an interrupted creation may leave one after it
+        // has synced FORMAT.new.
         known_names.push(DATABASE);
     }
     match names
@@ -352,7 +353,7 @@ fn read_format(dir: &Path, name: &str, format: u32) -> Result<Option<(u32, Strin
     let mut bytes = Vec::new();
     File::open(&path)
         .and_then(|file| file.take(FORMAT_BYTES_MAX).read_to_end(&mut bytes))
-        .map_err(failed("read", &path))?;
+        .map_err(io_error("read", &path))?;
     let text = String::from_utf8_lossy(&bytes);
     let line = text.split_once('\n').map(|(line, _)| line);
     let Some(found) = line.and_then(|line| line.strip_prefix(FORMAT_START)) else {
@@ -381,12 +382,12 @@ fn create_private_dir(dir: &Path) -> Result<(), OpenError> {
         .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
         .collect();
     if let Some(parent) = dir.parent() {
-        std::fs::create_dir_all(parent).map_err(failed("create", parent))?;
+        std::fs::create_dir_all(parent).map_err(io_error("create", parent))?;
     }
     // With `recursive`, an existing directory is not an error, and keeps its mode.
     let mut private = DirBuilder::new();
     private.recursive(true).mode(0o700);
-    private.create(dir).map_err(failed("create", dir))?;
+    private.create(dir).map_err(io_error("create", dir))?;
     for created in missing {
         match created.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent)?,
@@ -400,14 +401,14 @@ fn create_private_dir(dir: &Path) -> Result<(), OpenError> {
 fn sync_dir(dir: &Path) -> Result<(), OpenError> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
-        .map_err(failed("sync", dir))
+        .map_err(io_error("sync", dir))
 }
 
 fn take_lock(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
-    let mut file = options.open(&path).map_err(failed("open", &path))?;
+    let mut file = options.open(&path).map_err(io_error("open", &path))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(error) if error == rustix::io::Errno::WOULDBLOCK => {
@@ -419,7 +420,7 @@ fn take_lock(dir: &Path) -> Result<File, OpenError> {
                 pid: text.trim().parse().ok(),
             })
         }
-        Err(error) => Err(failed("lock", &path)(error.into())),
+        Err(error) => Err(io_error("lock", &path)(error.into())),
     }
 }
 

@@ -18,13 +18,15 @@ pub(crate) fn flush_all(db: &DB) -> Result<(), Error> {
 pub(crate) fn flush_and_stop(db: &DB) -> Result<(), Error> {
     for family in Family::ALL {
         let family = column(db, family);
-        // A manual flush waits while it could cause a write stall.
+        // Disable automatic compactions if they have a backlog. Otherwise, RocksDB could delay the
+        // manual flush to avoid a write stall.
         if numeric_property(db, family, "rocksdb.estimate-pending-compaction-bytes") > 0 {
             db.set_options_cf(family, &[("disable_auto_compactions", "true")])?;
         }
     }
     flush_memtables(db)?;
-    // A column family keeps its old WAL file if another flush of that family was in progress.
+    // Flush again if a closed WAL file is still needed. This happens if another flush of a column
+    // family was in progress.
     let mut closed_wals = files::list(db.path(), "log").unwrap_or_default();
     closed_wals.pop();
     if closed_wals.iter().any(|wal| is_wal_needed(db, wal)) {

@@ -55,7 +55,7 @@ use quorate_storage::{
 use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions};
 
 use committer::{Committer, QueuedBatch};
-use directory::{Directory, failed};
+use directory::{Directory, io_error};
 use integrity::{LastRun, LiveFiles, Verified, WalState};
 use log::RocksLog;
 use options::WalRecovery;
@@ -161,12 +161,14 @@ impl Rocks {
         let recovery = if !directory.is_fresh() {
             verify_and_report_loss(&directory, &options, on_loss)?.recovery
         } else if path.exists() {
-            // An interrupted creation has no commits, and may have no WAL file yet.
+            // Skip the WAL checks for a new database. It has no commits, and an interrupted
+            // creation may have left no WAL file.
             WalRecovery::Ignore
         } else {
             WalRecovery::Strict
         };
-        // The options that relax the recovery also disable the tracking of new WAL files.
+        // Close the database after a relaxed recovery and reopen it in strict mode, because the
+        // relaxed modes do not track new WAL files.
         if recovery != WalRecovery::Strict {
             drop(recover(&directory, &options, recovery)?);
         }
@@ -178,7 +180,7 @@ impl Rocks {
             Durability::Fsync => WalState::Synced,
             Durability::Os => WalState::Buffered,
         };
-        LastRun::record(&path, wal).map_err(failed("write to", &path))?;
+        LastRun::record(&path, wal).map_err(io_error("write to", &path))?;
         let files = LiveFiles::new(&db)?;
         Rocks::start(db, directory, Some(files), options.durability, on_event)
     }
@@ -302,7 +304,7 @@ impl Rocks {
     fn write_directly(&mut self) -> Option<CommitEvent> {
         let direct_log = self.direct_log.as_mut()?;
         let is_committer_idle = self.submitted <= self.written;
-        // Only the committer starts the compactions that follow a range delete.
+        // Send range deletes through the committer, because it starts the compactions that follow.
         let needs_committer = |queued: &QueuedBatch| {
             queued.level == DurabilityLevel::Synced || queued.batch.ops().any(Op::is_range)
         };
@@ -352,7 +354,7 @@ fn verify_and_report_loss(
 ) -> Result<Verified, OpenError> {
     let verified = integrity::verify(directory, options)?;
     if let Some(loss) = &verified.loss {
-        on_loss(loss).map_err(failed(
+        on_loss(loss).map_err(io_error(
             "record the data loss in",
             &directory.database_path(),
         ))?;
@@ -404,7 +406,8 @@ fn seek<'a>(
     range: RowRange<'_>,
 ) -> DBRawIterator<'a> {
     let mut options = ReadOptions::default();
-    // The event loop scans these column families repeatedly, often without prefetching.
+    // Cache the blocks of these column families, because the event loop scans them repeatedly,
+    // often without prefetching.
     let is_repeated = matches!(family, Family::Meta | Family::Vnodes | Family::Purged);
     options.fill_cache(range.is_hot || is_repeated);
     if let Some(to) = range.to {

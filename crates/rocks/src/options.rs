@@ -165,7 +165,8 @@ pub(crate) fn database_options(
         WalRecovery::Ignore => DBRecoveryMode::SkipAnyCorruptedRecord,
     });
     db.set_paranoid_checks(true);
-    // There is only one writer at a time, and in-place updates require this setting.
+    // Disable concurrent memtable writes, as in-place updates require. There is only one writer at
+    // a time anyway.
     db.set_allow_concurrent_memtable_write(false);
 
     db.set_db_write_buffer_size(options.write_buffer_bytes);
@@ -178,7 +179,8 @@ pub(crate) fn database_options(
     let count = |number: usize| i32::try_from(number.max(1)).unwrap_or(i32::MAX);
     db.set_max_background_jobs(count(options.compactions_max + 1));
     if let Ok(mut env) = Env::new() {
-        // RocksDB would start only as many threads as one database needs.
+        // Size the shared thread pools for all databases in the process. By default, RocksDB starts
+        // only enough threads for one.
         let databases = options.databases_in_process;
         start_compaction_threads(count(databases * options.compactions_max));
         // Flushes keep the normal priority, because writes stop when the write buffers are full.
@@ -224,8 +226,8 @@ fn family_descriptor(
     cache: &Cache,
 ) -> ColumnFamilyDescriptor {
     let mut table = BlockBasedOptions::default();
-    // Earlier versions of Quorate must be able to read these files until the feature level is
-    // raised, but a RocksDB upgrade may change the default.
+    // Pin the table format, because a RocksDB upgrade may change the default. Earlier Quorate
+    // versions must be able to read the files until the feature level is raised.
     table.set_format_version(TABLE_FORMAT);
     table.set_block_cache(cache);
     table.set_bloom_filter(BLOOM_BITS, false);
@@ -278,8 +280,8 @@ fn family_descriptor(
         cf.set_blob_cache(cache);
         cf.set_blob_compression_type(DBCompressionType::Lz4);
         cf.set_enable_blob_gc(true);
-        // The `space` module raises the cutoff while there is garbage, and RocksDB then
-        // rewrites the oldest blob files immediately.
+        // Start with an age cutoff of 0. The `space` module raises it while there is garbage, and
+        // RocksDB then rewrites the oldest blob files immediately.
         cf.set_blob_gc_age_cutoff(0.0);
         cf.set_blob_gc_force_threshold(0.0);
     }
@@ -300,7 +302,7 @@ fn family_descriptor(
     // Limit the size of one compaction. RocksDB's default limit is 25 files, however large they
     // are.
     cf.set_max_compaction_bytes((25 * file_bytes).min(COMPACTION_BYTES_MAX));
-    // The first level is as large as level 0 when its compaction begins.
+    // Size the first level to match level 0 at the start of its compaction.
     cf.set_max_bytes_for_level_base(options.write_buffer_bytes as u64);
     ColumnFamilyDescriptor::new(family.name(), cf)
 }

@@ -149,7 +149,8 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
     for family in Family::ALL {
         db.compact_range_cf_opt(column(db, family), None::<&[u8]>, None::<&[u8]>, &options);
     }
-    // The C interface of RocksDB does not return the status of a compaction.
+    // Check the live tables to verify the compactions, because RocksDB's C API does not return
+    // their status.
     let tables = live_tables(db)?;
     if !tables.is_disjoint(&old_tables) {
         return Err("compaction failed".into());
@@ -163,7 +164,8 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
 fn flush(db: &DB) -> Fallible<Vec<PathBuf>> {
     let logs = files::list(db.path(), "log")?;
     flush_all(db)?;
-    // A column family keeps its old WAL file if another flush of that family was in progress.
+    // Verify that the old WAL files are obsolete. A column family still needs its old WAL file if
+    // another flush of that family was in progress.
     if logs.iter().any(|log| is_wal_needed(db, log)) {
         return Err("old WAL file still in use".into());
     }

@@ -124,15 +124,16 @@ fn should_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
 }
 
 fn flush_and_compact(db: &DB, needs_flush: bool, families: &[Family]) {
-    // The WAL contains deleted values too, and is retained until all families are flushed. After a
-    // failed flush, the next write fails too, and reports the error.
+    // Flush all families, because the WAL also contains the deleted values and is retained until
+    // all of them are flushed. Flush errors can be ignored: the next write reports them.
     let all = Family::ALL.map(|family| column(db, family));
     if needs_flush && db.flush_cfs_opt(&all, &FlushOptions::default()).is_err() {
         return;
     }
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
-    // RocksDB may have moved a file with range tombstones to the last level without rewriting it.
+    // Rewrite the last level too, because RocksDB may have moved a file with range tombstones there
+    // without compacting it.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     for family in families.iter().map(|family| column(db, *family)) {
         let totals = db

@@ -130,7 +130,7 @@ impl ReadLatencyTracker {
 
     fn record_sample(&self, took: Duration) {
         let sample_ns = took.min(SAMPLE_MAX).as_nanos() as u64;
-        // If two threads do this at once, one sample is lost. That does not matter for a mean.
+        // This update is not atomic. A race loses one sample, which does not matter for a mean.
         let mean_ns = if took >= SLOW_AT_ONCE {
             sample_ns
         } else {
@@ -195,7 +195,7 @@ fn read_uncached(dir: &Path) -> io::Result<usize> {
     let file = fs::File::open(table)?;
     #[cfg(target_os = "linux")]
     {
-        // The kernel evicts only whole folios, which have up to 2 MiB.
+        // Evict 2 MiB, because the kernel evicts only whole folios, which can be that large.
         let bytes = std::num::NonZeroU64::new(2 << 20);
         let _ = rustix::fs::fadvise(&file, 0, bytes, rustix::fs::Advice::DontNeed);
     }

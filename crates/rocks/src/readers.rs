@@ -392,8 +392,8 @@ impl ReaderPool {
         self.has_hanging_read() || self.shared.times.has_hung()
     }
 
-    /// Whether an in-flight read is hung. A seek over many deleted rows may also be slow, but other
-    /// file reads complete in the meantime.
+    /// Whether an in-flight read is hung. A slow read does not count while other file reads
+    /// complete, because it may just be a seek over many deleted rows.
     fn has_hanging_read(&self) -> bool {
         let state = self.shared.state();
         let mut busy = state.busy_since.iter().flatten();

@@ -45,14 +45,14 @@ impl SpaceReclaimer {
     pub(crate) fn reclaim_space(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
         let result = self
             .flush(db, disk)
-            .and_then(|()| self.compact_early(db, disk.is_nearly_full))
+            .and_then(|()| self.set_early_compaction(db, disk.is_nearly_full))
             .and_then(|()| {
                 for (family, cutoff) in BLOB_FAMILIES.iter().zip(&mut self.cutoffs) {
                     collect_garbage(db, column(db, *family), disk, is_purging, cutoff)?;
                 }
                 Ok(())
             });
-        // After a failed flush, the next write fails too, and reports the error.
+        // Only log the error. If a flush failed, the next write reports the failure.
         if let Err(error) = result {
             tracing::warn!(%error, "failed to reclaim disk space from deleted values");
         }
@@ -85,9 +85,8 @@ impl SpaceReclaimer {
         };
         let is_useful =
             BLOB_FAMILIES.iter().any(frees_space) || Family::ALL.iter().any(has_deletes);
-        // With a second full memtable or many level-0 files, the flush call might block until
-        // RocksDB catches up. That would stall all writes, because this runs on the committer
-        // thread.
+        // Skip the flush if there is a second full memtable or many level-0 files. The call might
+        // then block the committer thread, and stall all writes until RocksDB catches up.
         let is_busy = |family: &Family| {
             let family = column(db, *family);
             numeric_property(db, family, "rocksdb.num-immutable-mem-table") > 0
@@ -105,7 +104,7 @@ impl SpaceReclaimer {
     /// Enables or disables immediate compaction of every level-0 file. A node with a nearly full
     /// disk rejects new values, so the file with the last deletes might never reach the usual
     /// trigger.
-    fn compact_early(&mut self, db: &DB, is_wanted: bool) -> Result<(), Error> {
+    fn set_early_compaction(&mut self, db: &DB, is_wanted: bool) -> Result<(), Error> {
         if is_wanted == self.is_compacting_early {
             return Ok(());
         }
@@ -158,7 +157,7 @@ fn collect_garbage(
     let is_collecting = *cutoff > 0.0;
     let has_garbage = garbage > garbage_threshold(bytes, disk) / if is_collecting { 2 } else { 1 };
     let collects = has_garbage || is_purging;
-    // The number of files may have dropped so far that the cutoff covers none of them.
+    // Detect a stalled collection: so few files remain that the cutoff covers none of them.
     let has_stalled = is_collecting && *cutoff * (files as f64) < 1.0;
     if collects == is_collecting && !has_stalled {
         return Ok(());

@@ -59,6 +59,6 @@ pub use setup::enroll::{
     issue_client, issue_node_certificate,
 };
 pub use setup::files::{InitError, NodeFiles};
-pub use setup::founding::founding_evidence;
+pub use setup::founding::find_founding_evidence;
 pub use setup::init::{InitOptions, InitReport, init, init_with_nodes};
 pub use setup::members::Membership;

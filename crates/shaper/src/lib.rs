@@ -289,7 +289,7 @@ impl Drop for Network {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // A panicked thread has already printed its message.
+            // Ignore a panic of the thread, because its message has been printed.
             let _ = thread.join();
         }
         // Join these threads last. No new ones can start now, because the threads that start them
@@ -304,7 +304,7 @@ const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0)
 
 fn socket(address: SocketAddr) -> io::Result<Arc<UdpSocket>> {
     let socket = UdpSocket::bind(address)?;
-    // The operating system may cap these sizes at its own maximum.
+    // Best effort: the operating system may cap the buffer sizes.
     let _ = SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER);
     let _ = SockRef::from(&socket).set_send_buffer_size(SOCKET_BUFFER);
     Ok(Arc::new(socket))
@@ -389,8 +389,8 @@ fn forward(
             last_packet.retain(|client, last| {
                 let is_silent = now - *last > SILENT_MAX;
                 if is_silent {
-                    // The thread that relays responses to this client notices the removal, and
-                    // exits.
+                    // Removing the route also stops the thread that relays responses to this
+                    // client.
                     routes.remove(client);
                     pipes.remove(client);
                     shared.remove_route(*client);
@@ -401,20 +401,20 @@ fn forward(
         let timeout = delayed
             .peek()
             .map_or(RECEIVE_TIMEOUT, |Reverse((due, ..))| {
-                // A timeout of zero is not allowed.
+                // Wait at least 1 ms, because sockets reject a timeout of zero.
                 (*due - now).clamp(Duration::from_millis(1), RECEIVE_TIMEOUT)
             });
         entry
             .set_read_timeout(Some(timeout))
             .expect("a timeout above zero");
-        // An error is a timeout, or the result of an earlier packet to a node that was not running.
+        // Ignore errors. They mean a timeout, or that an earlier packet went to a stopped node.
         let Ok((length, from)) = entry.recv_from(&mut buffer) else {
             continue;
         };
         if let Some((node, address)) = node
             && !routes.contains_key(&from)
         {
-            // The packet is lost if no socket or thread is available.
+            // Drop the packet if no socket or thread is available for the new client.
             let Ok(route) = add_client(shared, from, node, address, entry, rng) else {
                 shared.remove_route(from);
                 continue;
@@ -436,7 +436,7 @@ fn forward(
         let delay = link.delay + link.jitter.mul_f64(rng.random());
         let now = Instant::now();
         let pipe = pipes.entry(from).or_insert_with(|| Pipe::new(now));
-        let Some(due) = pipe.due(now, &link, delay, length) else {
+        let Some(due) = pipe.enqueue(now, &link, delay, length) else {
             shared.lost.fetch_add(1, Ordering::Relaxed);
             continue;
         };

@@ -27,7 +27,7 @@ impl Pipe {
 
     /// Enqueues a packet of `bytes` at `now`, and returns its arrival time, including the
     /// propagation `delay`. Returns `None` if the queue is full.
-    pub(crate) fn due(
+    pub(crate) fn enqueue(
         &mut self,
         now: Instant,
         link: &Link,
@@ -67,11 +67,17 @@ mod tests {
         };
         let mut pipe = Pipe::new(now);
         // Each packet takes 100 ms to send. The first one has a longer delay than the next.
-        assert_eq!(pipe.due(now, &link, ms(300), 1_000), Some(now + ms(400)));
-        assert_eq!(pipe.due(now, &link, ms(0), 1_000), Some(now + ms(400)));
-        assert_eq!(pipe.due(now, &link, ms(150), 1_000), Some(now + ms(450)));
-        assert_eq!(pipe.due(now, &link, ms(0), 1_000), None, "300 ms wait");
+        assert_eq!(
+            pipe.enqueue(now, &link, ms(300), 1_000),
+            Some(now + ms(400))
+        );
+        assert_eq!(pipe.enqueue(now, &link, ms(0), 1_000), Some(now + ms(400)));
+        assert_eq!(
+            pipe.enqueue(now, &link, ms(150), 1_000),
+            Some(now + ms(450))
+        );
+        assert_eq!(pipe.enqueue(now, &link, ms(0), 1_000), None, "300 ms wait");
         let later = now + ms(1_000);
-        assert_eq!(pipe.due(later, &link, ms(0), 500), Some(later + ms(50)));
+        assert_eq!(pipe.enqueue(later, &link, ms(0), 500), Some(later + ms(50)));
     }
 }

@@ -223,7 +223,7 @@ impl FaultModel {
         let mut faults = FaultModel::draw(&ordinary, rng);
         let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
         faults.kinds.retain(|kind| !losses.contains(kind));
-        // If more layout messages were lost, few layout changes would succeed.
+        // Halve the loss rate of layout messages. Otherwise, few layout changes would succeed.
         faults.layouts_loss /= 2.0;
         faults.region_delay_us = [1_000, 10_000, 60_000][rng.random_range(0..3)];
         faults
@@ -244,7 +244,8 @@ impl FaultModel {
             }
         }
         if faults.is_none() {
-            // Replicas must reject values that arrive after their tombstones were purged.
+            // Sometimes delay merges, to check that replicas reject values that arrive after their
+            // tombstones were purged.
             faults.late_merges = [0.0, 0.2][rng.random_range(0..2)];
         } else {
             faults.fault_gap_us = rng.random_range(400_000..2_000_000);

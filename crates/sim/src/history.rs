@@ -111,8 +111,8 @@ pub struct Operation {
     pub region: Option<usize>,
     /// Whether this write may be lost, because a disk lost what may have been its only replica.
     pub fragile: bool,
-    /// When a disk lost a replica of this write, if later reads may miss it. Reads that end after
-    /// this time prove nothing about the write.
+    /// The time at which a disk lost a replica of this write. Reads that end after this time may
+    /// miss the write. `None` if there was no such loss.
     pub copy_lost: Option<u64>,
     /// When the operation began, in microseconds.
     pub start: u64,

@@ -198,8 +198,8 @@ pub fn check_history(
     at_rest: &BTreeMap<String, Names>,
     timing: Timing,
 ) -> Vec<String> {
-    // If a clock jumped, its node may delete the idempotency record of an increment too early. The
-    // increment then counts twice if it is sent again.
+    // Note whether any clock jumped. A node with a wrong clock may delete an increment's
+    // idempotency record too early, so that a retry counts twice.
     let jumped = timing.clocks_jumped > 0;
     let mut objects: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for event in events {
@@ -396,10 +396,10 @@ impl ReadChecker<'_> {
         let is_at_rest = self.seen.end == u64::MAX;
         let gone = all.iter().all(|added| {
             self.removals(Some(name)).any(|(removal, seen)| {
-                // Two coordinators may have counted a retried increment, and a removal may have
-                // seen only one of the duplicates. The other remains visible until some replica
-                // knows both. A node whose clock jumped may also delete idempotency records too
-                // early.
+                // A removed increment may remain visible if it was retried. Two coordinators may
+                // have counted it, and the removal may have seen only one duplicate. The other
+                // duplicate remains until some replica has seen both. A node whose clock jumped may
+                // also delete idempotency records too early.
                 let may_show = is_counter(object)
                     && added.attempts > 1
                     && (self.jumped || (!is_at_rest && seen.is_some()));

@@ -196,7 +196,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.handle.running().clear();
-        // Sending fails if the thread has panicked, which it has already reported.
+        // Ignore a send error. It means that the thread has panicked and printed its message.
         let _ = self.handle.commands.send(Command::End);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

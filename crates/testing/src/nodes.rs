@@ -115,7 +115,7 @@ impl ClusterDriver {
     /// Runs the nodes until [`Command::End`] arrives.
     pub(crate) fn run(mut self, commands: &Receiver<Command>, started: &SyncSender<()>) {
         self.handle_inputs();
-        // The caller of `Cluster::start` waits for this.
+        // Unblock the caller of `Cluster::start`.
         let _ = started.send(());
         loop {
             let wait = self
@@ -135,7 +135,7 @@ impl ClusterDriver {
             self.fire_timers();
             self.handle_inputs();
             for done in done {
-                // The caller may have stopped waiting.
+                // Ignore a send error, because the caller may have stopped waiting.
                 let _ = done.send(());
             }
         }
@@ -222,7 +222,7 @@ impl ClusterDriver {
             defaults: BucketDefaults::default(),
             limits: Limits::default(),
             maintenance: true,
-            // The disks of these nodes are never replaced.
+            // Every node counts as a founder, because disks are never replaced here.
             is_founder: true,
             loss: None,
         };
@@ -342,7 +342,7 @@ impl ClusterDriver {
                         }
                         Output::Response(caller, response) => {
                             if let Some(reply_to) = self.pending.remove(&(id, caller)) {
-                                // The client may have stopped waiting.
+                                // Ignore a send error, because the client may have stopped waiting.
                                 let _ = reply_to.send(response);
                             }
                         }

@@ -134,7 +134,8 @@ enum HandshakeError {
 impl From<&ConnectionError> for HandshakeError {
     fn from(error: &ConnectionError) -> Self {
         match error {
-            // QUIC conceals the application's close reason until the peer is authenticated.
+            // Match on the transport-level close, because QUIC hides the application's close reason
+            // until the peer is authenticated.
             ConnectionError::ConnectionClosed(close)
                 if close.error_code == TransportErrorCode::APPLICATION_ERROR =>
             {

@@ -294,8 +294,9 @@ impl CertificateAuthority {
     }
 
     /// Uses the existing CA in `dir`, such as a company's intermediate CA, for a new cluster.
-    /// Without `ca.key`, it is external. With a key, only the key's certificate is trusted, because
-    /// trusting its root would let all other intermediate CAs issue identities.
+    /// If `dir` has no `ca.key`, the CA is external. Otherwise, only the certificate for that key
+    /// is trusted, because trusting the root CA would let any other intermediate CA issue
+    /// identities.
     ///
     /// # Errors
     ///
@@ -466,7 +467,7 @@ impl CertificateAuthority {
         };
         let mut params = CertificateParams::new(vec![name.to_dns()?])?;
         params.distinguished_name = DistinguishedName::new();
-        // A common name has at most 64 characters (RFC 5280), so the cluster id does not fit.
+        // Omit the cluster id from the common name, which is limited to 64 characters (RFC 5280).
         params
             .distinguished_name
             .push(DnType::CommonName, format!("quorate {identity}"));
@@ -539,7 +540,7 @@ impl CertificateAuthority {
 
 impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The key must not appear in a log by accident.
+        // Omit the private key, so that it cannot end up in a log.
         f.debug_struct("CertificateAuthority")
             .field("cluster", &self.cluster())
             .finish_non_exhaustive()

@@ -96,8 +96,8 @@ pub(crate) struct SharedConnection {
 impl SharedConnection {
     fn close(&self, close_code: u32, reason: CloseReason, message: &str) {
         self.outbox.close();
-        // Only the first close carries the real reason. Closing again would make quinn discard the
-        // peer's reason.
+        // Close only if the connection is still open. Closing it again would make quinn discard the
+        // original close reason.
         if self.quic.close_reason().is_none() {
             let _ = self.local_reason.set(reason);
             self.quic
@@ -118,8 +118,8 @@ impl SharedConnection {
             .set_max_concurrent_uni_streams(self.max_large_frames.into());
     }
 
-    /// Grants the peer one-time flow control credit for this many bytes beyond its window. This
-    /// works because quinn grants a larger window's credit immediately, but only shrinks a window
+    /// Grants the peer one-time flow control credit for `bytes` beyond its receive window. This
+    /// relies on quinn granting credit immediately when a window grows, but shrinking a window only
     /// as bytes are read.
     pub(crate) fn grant_credit(&self, bytes: usize) {
         let usual = self.window.load(Ordering::Relaxed);
@@ -225,8 +225,8 @@ impl Connection {
             let tuning = tuning.clone();
             async move {
                 outbox::write(link.clone(), send, &tuning).await;
-                // This point is reached when the outbox is finished and everything is acknowledged,
-                // or when the connection is lost.
+                // Close the connection once the writer exits. By then, either all frames are
+                // acknowledged or the connection is lost.
                 link.close(
                     code::DONE,
                     CloseReason::Local("finished".into()),
@@ -594,8 +594,8 @@ impl Receiver {
     pub async fn recv(&mut self) -> Option<Vec<Bytes>> {
         loop {
             let Some(stream) = &mut self.stream else {
-                // Large frames may still be waiting, or may be completed before the peer closes the
-                // connection.
+                // The shared stream has ended, but keep returning large frames, which may still be
+                // queued or in transit.
                 return self.large.recv().await.map(|large| large.bodies);
             };
             tokio::select! {

@@ -127,16 +127,16 @@ pub(crate) async fn dial(
     expected: ExpectedPeer,
     revocation: &RevocationChecker,
 ) -> Result<Connection, DialError> {
-    let mut tls = tls::dial_config(credentials, expected, tuning.feature_level);
+    let mut tls = tls::build_dial_config(credentials, expected, tuning.feature_level);
     tls.config
-        .transport_config(tuning.quic_config(Side::Dialler));
+        .transport_config(tuning.build_quic_config(Side::Dialler));
     let mut connecting = endpoint
         .connect_with(tls.config, address, &tls.server_name)
         .map_err(|error| local_dial_error(address, &error))?;
 
     let handshake = async {
-        // Only a timeout matters here, because awaiting `connecting` reports all other errors
-        // again.
+        // Check only for a timeout here. Any other error is reported later, when `connecting` is
+        // awaited.
         let responded = tokio::time::timeout(tuning.max_idle, connecting.handshake_data()).await;
         drop(responded.map_err(|_| ConnectionError::TimedOut)?);
         let quic = connecting.await?;

@@ -81,7 +81,7 @@ pub(crate) struct Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // The accepting task keeps the QUIC endpoint open, and would never end by itself.
+        // Abort the accept task. Otherwise, it would keep the QUIC endpoint open forever.
         if let Some(task) = &self.accepting {
             task.abort();
         }
@@ -156,7 +156,7 @@ impl Endpoint {
         credentials: &Credentials,
         tuning: TransportSettings,
     ) -> Result<Self, BindError> {
-        // A system without IPv6 rejects the first address. The endpoint then uses only IPv4.
+        // Try a dual-stack socket first, and fall back to IPv4 on systems without IPv6.
         let quic = open_quic_endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), None, &tuning)
             .or_else(|_| open_quic_endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), None, &tuning))?;
         let shared = Shared {
@@ -331,7 +331,8 @@ impl Endpoint {
         self.shared.revocation.set_members(members);
     }
 
-    /// The claims of other nodes that this endpoint is revoked, ordered by sender.
+    /// Returns the notices in which other nodes reported this endpoint as revoked, sorted by
+    /// sender.
     #[must_use]
     pub fn revocation_notices(&self) -> Vec<RevocationNotice> {
         self.shared.revocation.notices()
@@ -396,9 +397,9 @@ impl fmt::Debug for Endpoint {
 
 /// The configuration for accepted connections.
 fn server_config(credentials: &Credentials, tuning: &TransportSettings) -> quinn::ServerConfig {
-    let mut server = tls::node_config(credentials, tuning.feature_level);
+    let mut server = tls::build_server_config(credentials, tuning.feature_level);
     server
-        .transport_config(tuning.quic_config(Side::Acceptor))
+        .transport_config(tuning.build_quic_config(Side::Acceptor))
         .max_incoming(INCOMING_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
         .incoming_buffer_size_total(INCOMING_BYTES * 64);

@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 
 use tokio::task::AbortHandle;
 
-/// The minimum time that a handshake keeps its slot. It can only be evicted earlier if its address
-/// has several handshakes in progress and the new peer's address has none. A shorter time would
-/// abort long-distance handshakes. This also limits the CPU that unauthenticated peers can use,
-/// because each handshake costs signatures.
+/// The minimum time before a handshake may be evicted. A shorter time would abort long-distance
+/// handshakes, and let unauthenticated peers use more CPU for signatures.
+///
+/// As an exception, a peer whose address has no handshake in progress may immediately evict one
+/// from an address that has several.
 const SLOT_TIME_MIN: Duration = Duration::from_millis(250);
 
 /// Maximum number of remembered node addresses: twice the maximum number of nodes in a layout.
@@ -143,7 +144,8 @@ impl HandshakeTable {
             let is_fair = count >= own && (is_old || (own == 0 && count > 1));
             !handshake.is_node && handshake.task.is_some() && (is_node || is_fair)
         });
-        // Ids ascend, so the smallest id of a network is its oldest handshake.
+        // Pick the smallest id within a network: ids are ascending, so that is its oldest
+        // handshake.
         let (id, _) = candidates
             .max_by_key(|(id, h)| (per_network[&source_network(h.from)], u64::MAX - **id))?;
         Some(*id)

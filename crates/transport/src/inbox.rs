@@ -68,7 +68,8 @@ pub(crate) async fn read(
                 None => read_stream(stream, max, budget, total).await,
             };
             match read {
-                // If this fails, the receiver was dropped, and the connection with it.
+                // Ignore a send error, which means that the receiver was dropped and the connection
+                // is closed.
                 Ok(large) => drop(frames.send(large).await),
                 Err(ReceiveError::Violation(violation)) => link.close_for_violation(violation),
                 Err(ReceiveError::Lost | ReceiveError::Rejected) => {}
@@ -76,7 +77,8 @@ pub(crate) async fn read(
         });
     }
     link.outbox.close();
-    // Complete frames are still delivered. The readers of incomplete frames fail at once.
+    // Wait for all stream readers, so that complete frames are still delivered. Readers of
+    // incomplete frames fail immediately.
     while readers.join_next().await.is_some() {}
 }
 

@@ -45,7 +45,7 @@ impl Reloader {
     /// against a half-written CA file, which may parse but lack a CA, and so would close
     /// connections.
     pub async fn poll(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
-        if self.has_changed().await {
+        if self.check_for_changes().await {
             return None;
         }
         self.load(endpoint)
@@ -53,7 +53,7 @@ impl Reloader {
 
     /// Loads changed files at once. Returns the endpoint's credentials if they are new.
     pub async fn reload(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
-        self.has_changed().await;
+        self.check_for_changes().await;
         self.load(endpoint)
     }
 
@@ -78,7 +78,7 @@ impl Reloader {
     }
 
     /// Re-reads the files, and returns whether the result differs from the previous read.
-    async fn has_changed(&mut self) -> bool {
+    async fn check_for_changes(&mut self) -> bool {
         let read = self.read.clone();
         let found = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string()))
             .await
@@ -126,8 +126,8 @@ impl fmt::Debug for Reloader {
 /// The CAs that an endpoint trusts.
 pub(crate) struct TrustedRoots {
     current: watch::Sender<Arc<RootCertStore>>,
-    /// This receiver never marks a change as seen, so its clones also report changes that happened
-    /// during their connection's handshake.
+    /// A receiver that never marks a change as seen. A connection's clone of it therefore also
+    /// reports CA changes that happened during the handshake.
     changes: watch::Receiver<Arc<RootCertStore>>,
 }
 
@@ -148,7 +148,8 @@ impl TrustedRoots {
     /// Spawns a task that closes this new connection as soon as its peer's CA is no longer trusted.
     pub(crate) fn close_when_untrusted(&self, sender: Sender) {
         let mut changes = self.changes.clone();
-        // Connections may outlive their certificates, so validate as of the time of opening.
+        // Validate the certificate as of the time the connection was opened, so that its later
+        // expiry does not close the connection.
         let opened_at = SystemTime::now();
         tokio::spawn(async move {
             loop {

@@ -70,7 +70,8 @@ pub fn check_reachable(address: &str) -> Result<(), ResolveError> {
         Some(ip) if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) => {
             "multicast or broadcast address"
         }
-        // Resolvers accept `0` and `127.1` as addresses.
+        // Reject other numeric hosts, such as `0` and `127.1`, because resolvers would treat them
+        // as IP addresses.
         None if host.chars().all(|c| c.is_ascii_digit() || c == '.') => {
             "not a valid IPv4 address or host name"
         }

@@ -48,7 +48,8 @@ pub(crate) fn revocation_message(revoked: &Identity) -> String {
 struct LocalRevocationStatus {
     /// The nodes whose revocation notices count. `None` if all nodes count, as for a client.
     members: Option<BTreeSet<u64>>,
-    /// One notice per sender, so that the removal of one sender does not cancel the others.
+    /// The notices by sender, so that removing one sender from the cluster does not
+    /// invalidate the other notices.
     notices: BTreeMap<u64, RevocationNotice>,
 }
 
@@ -140,9 +141,9 @@ impl RevocationChecker {
         }
     }
 
-    /// Records that a node has accepted this endpoint. That node may have lost its revocation list,
-    /// so a node endpoint keeps its revocation notices. A client clears them, because it only uses
-    /// them for error messages.
+    /// Records that a peer has accepted this endpoint's certificate. A client then clears its
+    /// revocation notices, which it only uses for error messages. A node keeps them, because the
+    /// peer may have lost its revocation list.
     pub(crate) fn on_accepted(&self, own: &Identity) {
         if matches!(own, Identity::Client(_)) {
             self.own_status().notices.clear();

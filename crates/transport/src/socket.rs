@@ -11,10 +11,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 pub(crate) fn bind(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {
-        // `[::]` then serves IPv4 too. If the system forbids this, the socket still serves IPv6.
+        // Let `[::]` serve IPv4 too. Ignore errors, because the socket still serves IPv6.
         let _ = socket.set_only_v6(false);
     }
-    // The buffer size affects only the speed, because QUIC retransmits lost packets.
+    // Ignore errors. A smaller buffer only reduces throughput, because QUIC retransmits lost
+    // packets.
     let _ = socket.set_recv_buffer_size(buffer);
     let _ = socket.set_send_buffer_size(buffer);
     let receive = socket.recv_buffer_size()?;

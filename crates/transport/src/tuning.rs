@@ -82,10 +82,10 @@ pub struct TransportSettings {
     /// each have done so. The limit is announced to the peer, whose `send` rejects anything larger.
     /// At most `u32::MAX`.
     pub max_frame: usize,
-    /// The largest frame accepted from a client, in bytes. Default 17 MiB. The server replaces this
-    /// default with a limit that follows from its largest value. Clients send requests and no
-    /// records, and there may be many of them. A smaller limit bounds the memory and the time that
-    /// one client can take.
+    /// The largest frame accepted from a client, in bytes. Default 17 MiB. The server overrides
+    /// this with a limit derived from its maximum value size. The limit is lower than `max_frame`,
+    /// because clients send only requests and never whole records. It bounds the memory and time
+    /// that each of many clients can consume.
     pub max_client_frame: usize,
     /// How many bytes may be queued for one connection before `send` fails with
     /// [`Backlogged`](crate::SendError::Backlogged). Default 256 MiB, two of the largest frames. A
@@ -151,7 +151,7 @@ pub(crate) enum Side {
 }
 
 impl TransportSettings {
-    pub(crate) fn quic_config(&self, side: Side) -> Arc<TransportConfig> {
+    pub(crate) fn build_quic_config(&self, side: Side) -> Arc<TransportConfig> {
         let (keep_alive, max_idle) = match self.idle_timeout {
             Some(timeout) => (timeout / 3, timeout),
             None => (self.keep_alive, self.max_idle),

@@ -108,7 +108,8 @@ impl CertificatePaths {
     /// If two of the paths are the same file, or if the operating system reports an error. The
     /// certificate and the key on disk still match then.
     pub(crate) fn replace(&self, certificate: &str, key: &str) -> io::Result<()> {
-        // If two paths were the same file, one replacement would overwrite the other.
+        // Check that the paths refer to different files. Otherwise, replacing one would overwrite
+        // another.
         let paths = [&self.ca, &self.certificate, &self.key].map(fs::canonicalize);
         let [ca, certificate_file, key_file] = paths;
         let ca = ca?;
@@ -121,7 +122,7 @@ impl CertificatePaths {
         }
         self.add_key(key)?;
         replace_file(&self.certificate, certificate.as_bytes(), 0o644)?;
-        // An additional key in the file is harmless.
+        // Only warn if the old key cannot be removed, because an extra key in the file is harmless.
         if let Err(error) = replace_file(&self.key, key.as_bytes(), 0o600) {
             tracing::warn!(file = %self.key.display(), %error, "failed to remove the old private \
                 key from the key file");
@@ -158,7 +159,7 @@ pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
         .create_new(true)
         .mode(mode)
         .open(&temp_path)?;
-    // If root renews the files of a service, the service must still be able to read them.
+    // When running as root, preserve the file's owner, so that the service can still read the file.
     if file.metadata()?.uid() == 0
         && let Ok(old) = fs::metadata(path)
         && old.uid() != 0

@@ -52,7 +52,7 @@ impl CertificateHandle {
 
     /// Makes the certificate manager check the files now.
     pub fn check_files(&self) {
-        // If the queue is full, the next periodic check is enough.
+        // Ignore a full queue, because the next periodic check also reloads the files.
         let _ = self.commands.try_send(Command::CheckFiles);
     }
 
@@ -150,7 +150,8 @@ impl CertificateManager {
         let mut schedule = RenewalSchedule::new();
         let mut earliest = Instant::now();
         loop {
-            let renewal = earliest.max(Instant::now() + schedule.until_due(&self.times.borrow()));
+            let renewal =
+                earliest.max(Instant::now() + schedule.time_until_renewal(&self.times.borrow()));
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(Command::Request(id, request, reply_to, entry)) => {
@@ -204,7 +205,8 @@ impl CertificateManager {
     async fn install(&mut self, certificate: String) -> Result<(), String> {
         let files = self.files.clone();
         let Some(next) = &self.pending_key else {
-            // Another renewal may have installed a certificate for the same key already.
+            // Without a pending key, succeed if the certificate matches the key on disk. A
+            // concurrent renewal may have installed that key.
             let verified = run_blocking(move || {
                 let key = files.read_key()?;
                 files.credentials_with(&certificate, &key).map(drop)

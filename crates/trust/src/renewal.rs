@@ -52,9 +52,9 @@ impl RenewalSchedule {
 
     /// The time until the certificate should be renewed, but at most [`CHECK_INTERVAL_MAX`]. 0 if
     /// it is due.
-    pub(crate) fn until_due(&self, times: &CertificateValidity) -> Duration {
+    pub(crate) fn time_until_renewal(&self, times: &CertificateValidity) -> Duration {
         let renewal_window_s = times.until_s.saturating_sub(times.renew_s);
-        // At least one second early, because the times are in whole seconds.
+        // Renew at least one second early, because certificate times are rounded to whole seconds.
         let early = 1 + (renewal_window_s as f64 * self.early) as u64;
         let at = times.renew_s.saturating_sub(early);
         let now = unix_seconds(SystemTime::now());
@@ -90,7 +90,7 @@ pub async fn renew_all(
             let found = renew_if_due(&ca_dir, &endpoint, spec, schedule).await;
             let mut pause = schedule.record_attempt(found.is_ok());
             match found {
-                Ok(times) => pause = pause.max(schedule.until_due(&times)),
+                Ok(times) => pause = pause.max(schedule.time_until_renewal(&times)),
                 // The first failures are not logged, because nodes are unreachable while a cluster
                 // starts.
                 Err(why) if schedule.failures == WARN_AFTER_FAILURES => tracing::warn!(
@@ -130,7 +130,7 @@ async fn renew_if_due(
     let client = CertificateClient::with_ca(&authority)?;
     client.revoke(&endpoint.revocations());
     let found = client.fetch_validity(spec).await?;
-    if !schedule.until_due(&found).is_zero() {
+    if !schedule.time_until_renewal(&found).is_zero() {
         return Ok(found);
     }
     let renewed = client.renew(spec, &authority, authority.lifetime()).await?;

@@ -99,7 +99,8 @@ impl<'a> Actor<'a> {
     /// Logs that the actor's credential is unknown, revoked or expired.
     pub fn credential_denied(self, denied: &AuthError) {
         let credential = match denied {
-            // The node could not check the credential, so this is not an authentication failure.
+            // Log nothing: the node could not check the credential, so this is not an
+            // authentication failure.
             AuthError::NotLoaded => return,
             AuthError::Unknown => self.credential,
             AuthError::Revoked(name, _) | AuthError::Expired(name, _) => Some(name.as_str()),
@@ -118,7 +119,8 @@ impl<'a> Actor<'a> {
         self.log(None, &operation, Outcome::Forbidden, Some(reason));
     }
 
-    /// Logs a request that was rejected before it began, if it was forbidden or administrative.
+    /// Logs a request that was rejected before it began. Only permission failures and
+    /// administrative requests are logged.
     pub fn request_rejected(self, request: &Request, rejection: &Rejection) {
         let outcome = classify_rejection(rejection);
         if outcome == Outcome::Forbidden || operation::is_administrative(request) {

@@ -142,7 +142,8 @@ impl Operation {
             "dead": layout.dead,
             "feature_level": layout.feature_level,
             "override_buckets": layout.override_buckets,
-            // Members are sorted by name, so truncation affects this list first.
+            // JSON members are sorted by name, so this list comes last and is the first to be
+            // truncated in a long log field.
             "target_nodes": layout.nodes.iter().map(|node| &node.name).collect::<Vec<_>>(),
         });
         Self::new("layout.apply")
@@ -165,7 +166,8 @@ impl Operation {
             expires_s,
             ..
         } = credential;
-        // The buckets come last, because a long list must not displace the roles.
+        // The bucket list comes last in the log field, so that truncating a long list does not cut
+        // off the roles.
         let detail = json!({
             "expires_s": expires_s,
             "kind": kind,

@@ -22,7 +22,7 @@ const CHANGE_LINES_MAX: u64 = 1_000;
 const SOURCES_MAX: usize = 128;
 
 /// The maximum number of separate counters per credential. Further clients of that credential share
-/// one counter, so that it cannot displace other credentials.
+/// one counter, so that one credential cannot use up the counters of all others.
 const CREDENTIAL_SOURCES_MAX: usize = 8;
 
 /// A category of audit log lines. Each class has its own rate limit, so that handshakes from
@@ -33,7 +33,8 @@ struct ThrottleClass {
     protocol: Protocol,
     outcome: Outcome,
     has_credential: bool,
-    /// The action of a bucket change, so that a flood of bucket creations cannot suppress a drop.
+    /// The kind of bucket change, if any. Each kind has its own limit, so that a flood of bucket
+    /// creations cannot suppress the log line for a dropped bucket.
     change: Option<&'static str>,
 }
 
@@ -90,7 +91,7 @@ impl Window {
     };
 
     /// Counts a line, and returns whether to log it.
-    fn count(&mut self, class: ThrottleClass, mut source: AuditThrottleKey) -> bool {
+    fn admit_line(&mut self, class: ThrottleClass, mut source: AuditThrottleKey) -> bool {
         let sources = self.counts.entry(class).or_default();
         if class.has_credential && !sources.contains_key(&source) {
             let own = sources.keys().filter(|s| s.credential == source.credential);
@@ -144,7 +145,7 @@ pub(super) fn should_log_line(
         });
         window.has_timer = timer.is_ok();
     }
-    window.count(class, AuditThrottleKey::new(actor, on_behalf_of))
+    window.admit_line(class, AuditThrottleKey::new(actor, on_behalf_of))
 }
 
 /// Logs how many lines were suppressed, and resets the rate limit. Call it before the process ends.
@@ -176,7 +177,7 @@ mod tests {
             protocol: Protocol::Http,
         };
         let class = ThrottleClass::classify(actor, "authenticate", Outcome::Unauthenticated);
-        window.count(class.unwrap(), AuditThrottleKey::new(actor, None))
+        window.admit_line(class.unwrap(), AuditThrottleKey::new(actor, None))
     }
 
     #[test]

@@ -97,8 +97,8 @@ fn a_value_without_an_expiry_can_get_one() {
 
 #[test]
 fn values_that_began_without_an_expiry_get_different_names() {
-    let first = ExpiryTime::first_unused_name(|_| false);
-    let second = ExpiryTime::first_unused_name(|name| name == first);
+    let first = ExpiryTime::first_unused_incarnation_id(|_| false);
+    let second = ExpiryTime::first_unused_incarnation_id(|name| name == first);
     assert!(ExpiryTime::default() < first && first < second);
     assert_eq!((first.at_ms(), second.at_ms()), (None, None));
 }

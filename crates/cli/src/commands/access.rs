@@ -204,7 +204,7 @@ pub(crate) async fn read_table_with_quorum(
     client: &Client,
     quorum: Quorum,
 ) -> Result<(AccessTable, Option<Context>), Failure> {
-    // Fallbacks may not have the table, so only primaries count.
+    // Count only primary replicas, because fallback replicas may not have the table.
     let bucket = client.bucket(CLUSTER_BUCKET);
     let found = bucket.get(ACCESS_KEY).r(quorum).pr(quorum).await;
     let Some(found) = found.map_err(|error| Failure::from_client_error(&error))? else {
@@ -212,7 +212,7 @@ pub(crate) async fn read_table_with_quorum(
     };
     let mut table = AccessTable::default();
     for sibling in &found.siblings {
-        // An invalid sibling must not block all future updates. The next update overwrites it.
+        // Skip an invalid sibling, so that it cannot block updates. The next update overwrites it.
         match AccessTable::decode(&sibling.value.data) {
             Ok(version) => table.merge(version),
             Err(error) => output::remark(&format!("{error}; ignoring this version")),

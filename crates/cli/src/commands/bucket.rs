@@ -306,7 +306,8 @@ impl DropArgs {
     }
 }
 
-/// Describes a bucket, and fails if it does not exist. Nodes return the defaults for any name.
+/// Describes a bucket, and fails if it does not exist. The check is needed because nodes return
+/// default properties for any bucket name.
 async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescription, Failure> {
     let bucket = client
         .bucket(name)
@@ -394,7 +395,7 @@ fn print_bucket(bucket: &BucketDescription, format: Format) -> Result<(), Failur
     for (name, text) in bucket.properties() {
         table.add_row([name, &text]);
     }
-    // `properties()` includes the keyspace only if it has a user-defined name.
+    // Add a row for an automatically named keyspace, because `properties()` omits it.
     if !is_user_keyspace_name(&bucket.keyspace) {
         table.add_row(["keyspace", bucket.keyspace.as_str()]);
     }

@@ -201,7 +201,7 @@ pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
 }
 
 /// Explains the next step if the CA in this directory is external.
-pub(crate) fn remark_if_external(ca: &Path) {
+pub(crate) fn warn_if_ca_is_external(ca: &Path) {
     if CertificateAuthority::load(ca).is_ok_and(|authority| authority.is_external()) {
         output::remark(
             "Have your CA sign each new node.csr or client.csr, preserving its extensions, and \
@@ -243,7 +243,7 @@ fn print_expiry(files: &CertificatePaths, authority: &CertificateAuthority) -> R
 }
 
 /// Warns the operator if the CA's expiry caps the lifetime of a renewed certificate.
-fn remark_if_capped(authority: &CertificateAuthority, lifetime: Duration) {
+fn warn_if_lifetime_is_capped(authority: &CertificateAuthority, lifetime: Duration) {
     let Some(expiry) = authority.expiry() else {
         return;
     };
@@ -264,7 +264,8 @@ fn renew_files(
     lifetime: Duration,
 ) -> Result<Identity, Failure> {
     let old = Certificate::read(&files.certificate).map_err(Failure::new)?;
-    // Without this check, the owner of the files could choose any identity and generation.
+    // Renew only certificates issued by this cluster's CA. Otherwise, the owner of the files could
+    // obtain a certificate for any identity and generation.
     if old.name.cluster != authority.cluster() || !old.is_issued_by(authority.certificate_pem()) {
         return Err(Failure::new(format!(
             "untrusted certificate: {} was not issued by a cluster CA; create a new one with \
@@ -374,8 +375,8 @@ impl RenewArgs {
             }
             paths.push(path);
         }
-        remark_if_external(&ca);
-        remark_if_capped(&authority, valid);
+        warn_if_ca_is_external(&ca);
+        warn_if_lifetime_is_capped(&authority, valid);
         match format {
             Format::Json => output::json(&serde_json::json!({ "files": paths })),
             Format::Table => Ok(()),
@@ -430,7 +431,7 @@ impl RenewArgs {
         })?;
         print_states(&states, format)?;
         if states.iter().any(|state| state.renewed) {
-            remark_if_capped(&authority, valid);
+            warn_if_lifetime_is_capped(&authority, valid);
         }
         Failure::reported_unless(states.iter().all(|state| state.error.is_none()))
     }
@@ -447,7 +448,7 @@ impl IssueArgs {
         let ca = self.authority.dir(&self.cluster)?;
         let authority = CertificateAuthority::load(&ca).map_err(Failure::new)?;
         let valid = resolve_lifetime(self.validity, &authority)?;
-        remark_if_external(&ca);
+        warn_if_ca_is_external(&ca);
         if !self.grant.roles.is_empty() || self.name == OPERATOR {
             return self.issue_for_client(&ca, &authority, valid, format);
         }
@@ -519,21 +520,21 @@ impl IssueArgs {
             };
             match (client, identity) {
                 (Ok(client), Identity::Node(id)) => {
-                    // A node that is still waiting to join or create its cluster cannot report
-                    // layouts.
+                    // Fall back to the offline generation if the node cannot report layouts, as
+                    // when it is still waiting to join or create its cluster.
                     if client.layouts().await.is_err() {
-                        return self.offline_generation(ca);
+                        return self.choose_offline_generation(ca);
                     }
                     generation::for_node(&client, NodeId(*id), self.generation).await
                 }
                 (Ok(client), Identity::Client(_)) => generation::query(&client, identity).await,
-                (Err(_), _) => self.offline_generation(ca),
+                (Err(_), _) => self.choose_offline_generation(ca),
             }
         }))
     }
 
     /// Returns the certificate generation to use when no node is reachable.
-    fn offline_generation(&self, ca: &Path) -> Result<u64, Failure> {
+    fn choose_offline_generation(&self, ca: &Path) -> Result<u64, Failure> {
         let Some(generation) = self.generation else {
             output::remark(&format!(
                 "Failed to query the cluster; defaulting to certificate generation 0. If {} was \

@@ -137,7 +137,8 @@ impl DevArgs {
                     None
                 })
             });
-            // Scripts send their first request as soon as they have the addresses.
+            // Wait for readiness before printing the addresses, because scripts use them
+            // immediately.
             let ready = timeout(
                 READY_MAX,
                 wait_until_ready(cluster.client_config().to_owned()),

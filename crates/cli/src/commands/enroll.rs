@@ -66,7 +66,7 @@ impl EnrollArgs {
             host: self.host,
             port: self.port,
         };
-        super::certificates::remark_if_external(&self.dir.join("ca"));
+        super::certificates::warn_if_ca_is_external(&self.dir.join("ca"));
         if let Some(count) = self.nodes {
             let enrolled =
                 quorate_server::enroll_machine(&self.dir, &options, count).map_err(Failure::new)?;

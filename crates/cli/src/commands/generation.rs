@@ -79,7 +79,7 @@ pub(crate) async fn for_node(
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
     let mut previous = Revocations::default();
     if last_layout(&known, node).is_some() {
-        previous.revoke_node(node, above_former_members(&known));
+        previous.revoke_node(node, generation_above_former_members(&known));
     }
     let valid = revoked.node(node).max(previous.node(node));
     if expected.is_some_and(|number| number != valid) {
@@ -135,7 +135,8 @@ pub(crate) async fn check_can_join(
 pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failure> {
     let (table, _) = access::read_table(&client.for_commands()).await?;
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
-    // A table restored from a backup may contain revocations that the nodes do not have.
+    // Collect the revocations implied by the access table, and send any that the nodes lack. The
+    // two can differ if the table was restored from a backup.
     let mut previous = Revocations::default();
     for old in table.all() {
         if old.name == name && old.kind == CredentialKind::Certificate {
@@ -150,7 +151,7 @@ pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failu
 }
 
 /// Returns a certificate generation higher than that of any former member.
-pub(crate) fn above_former_members(known: &NodeLayoutStatus) -> u64 {
+pub(crate) fn generation_above_former_members(known: &NodeLayoutStatus) -> u64 {
     Revocations::first_generation_for_layout(known.live.newest().version())
 }
 

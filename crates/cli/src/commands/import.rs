@@ -117,7 +117,7 @@ impl ImportArgs {
                 format,
             );
         }
-        // Clap requires this argument together with `--dir`.
+        // The default is never used, because clap requires this argument with `--dir`.
         let bucket = self.from.unwrap_or_default();
         let started = Instant::now();
         let mut problems = ErrorReport::default();
@@ -183,7 +183,7 @@ async fn store_file(
     let size = item.data.len() as u64;
     let mut retries = RetryState::default();
     loop {
-        match store_once(&client, &bucket, &item, options, timeout).await {
+        match store_file_if_changed(&client, &bucket, &item, options, timeout).await {
             Ok(true) => return FileOutcome::Stored(size),
             Ok(false) => return FileOutcome::Unchanged(size),
             Err(error) => {
@@ -200,7 +200,7 @@ async fn store_file(
 
 /// Makes one attempt to store a file. Returns `false` if the key already had exactly this value.
 /// Siblings are replaced with a single value, even if they all equal the file.
-async fn store_once(
+async fn store_file_if_changed(
     client: &Client,
     bucket: &str,
     item: &LoadedFile,
@@ -229,7 +229,7 @@ async fn store_once(
         .put(&item.key, item.data.clone())
         .options(options)
         .timeout(timeout)
-        // Without this condition, concurrent imports would leave two identical siblings.
+        // Make the put conditional, so that concurrent imports do not create identical siblings.
         .if_unchanged(fetched.map(|fetched| fetched.context));
     if let Some(content_type) = content_type {
         put = put.content_type(content_type);

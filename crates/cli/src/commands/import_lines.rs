@@ -157,7 +157,7 @@ fn open_input(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>)
             path = path.display()
         )));
     }
-    // A pipe has no length.
+    // Report a length only for regular files, because a pipe has none.
     let length = metadata.is_file().then_some(metadata.len());
     Ok((Box::new(file), length))
 }
@@ -323,8 +323,9 @@ async fn store_line(
                         let remedy = missing_regions_hint(&entry.bucket, &properties);
                         break LineOutcome::Failed(format!("{error}. {remedy}."));
                     }
-                    // This line must not be skipped, because the keys would go to other regions, to
-                    // another keyspace, or to an eventually consistent bucket.
+                    // Fail the import instead of skipping the line. Without these bucket
+                    // properties, the keys would be stored in the wrong regions or keyspace, or
+                    // with eventual consistency.
                     Err(error)
                         if !error.is_retryable()
                             && properties.iter().any(|(name, text)| {
@@ -383,7 +384,8 @@ async fn store_line(
                          value_bytes_max on the nodes"
                     ));
                 }
-                // These rejections are specific to this line. Any other would affect every line.
+                // These rejections affect only this line, so it can be skipped. Other rejections
+                // would affect every line.
                 Some(rejection @ (Rejection::TooLarge { .. } | Rejection::Conflict(_))) => {
                     break LineOutcome::Bad(rejection.to_string());
                 }

@@ -98,7 +98,7 @@ impl InitArgs {
                 .unwrap_or(InitOptions::default().valid),
         };
         let report = quorate_server::init(&self.dir, &options).map_err(Failure::new)?;
-        super::certificates::remark_if_external(&self.dir.join("ca"));
+        super::certificates::warn_if_ca_is_external(&self.dir.join("ca"));
         if format == Format::Json {
             return output::json(&report);
         }

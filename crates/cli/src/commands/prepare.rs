@@ -57,12 +57,12 @@ impl PrepareArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let dir = std::path::absolute(&self.dir)
             .map_err(|error| Failure::io("resolve the directory path", &error))?;
-        // Kubernetes passes an empty string if the zone is unknown.
+        // Treat an empty zone as unset, because Kubernetes passes one if the zone is unknown.
         let zone = self.zone.as_deref().filter(|zone| !zone.is_empty());
         let container =
             Container::new(&self.cluster, &self.name, &self.host, zone).map_err(Failure::new)?;
         let state = runtime::block_on(async {
-            // A container's PID 1 ignores signals for which it has no handler.
+            // Install signal handlers, because a container's PID 1 ignores unhandled signals.
             let stop = runtime::stop_signal()?;
             tokio::select! {
                 state = Box::pin(self.create_or_renew(&container, &dir)) => state,
@@ -108,8 +108,8 @@ impl PrepareArgs {
         let node = &container.node;
         let generation = if container.is_founder {
             let current = generation::current(authority, &seeds, &Identity::Node(node.id.0)).await;
-            // A node of the initial layout must not wait for a response, because a new cluster has
-            // no running nodes.
+            // Fall back to generation 0 instead of retrying, because in a new cluster no node is
+            // running yet.
             current.unwrap_or_else(|error| {
                 output::remark(&format!(
                     "Defaulting to certificate generation 0 (assuming a new cluster): {error}. \

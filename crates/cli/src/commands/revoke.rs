@@ -190,7 +190,10 @@ impl RevokeArgs {
             }
             is_repeated |= before.node(id) > 0;
             let next = before.node(id).saturating_add(1);
-            revoked.revoke_node(id, next.max(generation::above_former_members(known)));
+            revoked.revoke_node(
+                id,
+                next.max(generation::generation_above_former_members(known)),
+            );
         }
         if revoked.is_empty() {
             return Err(Failure::NotFound(format!(
@@ -255,7 +258,7 @@ impl RevokeArgs {
     ) -> Result<BTreeSet<NodeId>, Failure> {
         let file = self.cluster.file()?;
         let enrolled = quorate_server::enrolled_nodes(file.parent().unwrap_or(Path::new("")));
-        // The operator may lack permission to read the CA directory.
+        // Ignore errors, because the operator may lack permission to read the CA directory.
         let enrolled = enrolled.unwrap_or_default();
         let past = known.history.iter().flat_map(|past| &past.nodes);
         let members = known.live.all().flat_map(Layout::nodes).chain(past);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use quorate_server::{NodeConfig, StartMarker, StartOutcome, founding_evidence};
+use quorate_server::{NodeConfig, StartMarker, StartOutcome, find_founding_evidence};
 use serde_json::json;
 
 use super::server::environment;
@@ -51,7 +51,7 @@ pub(crate) struct ForceStartArgs {
 impl CreateClusterArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let node = first_node(&self.config)?;
-        if let Some(file) = founding_evidence(&node).map_err(Failure::new)? {
+        if let Some(file) = find_founding_evidence(&node).map_err(Failure::new)? {
             return Err(Failure::new(format!(
                 "cluster already exists (see {}); start the other nodes or, if all disks are \
                  lost, restore a backup into a new cluster (docs/operating/backups.md)",

@@ -52,7 +52,7 @@ impl StatusView {
         }
         let mut seen_elsewhere = BTreeSet::new();
         while let Some(result) = queries.next().await {
-            // The status already reports a node that does not respond.
+            // Skip a node that does not respond. The original status reports it as unreachable.
             let Ok(Ok(mut other)) = result else {
                 continue;
             };

@@ -138,7 +138,8 @@ async fn verify_file(
             Ok(Some(fetched)) => {
                 break match &fetched.siblings[..] {
                     [only] => describe_difference(&item.data, &only.value.data),
-                    // An import that retried a put may have left equal siblings.
+                    // Accept siblings that all equal the file, because a retried import can create
+                    // them.
                     siblings if siblings.iter().all(|s| s.value.data == item.data) => None,
                     siblings => Some(format!(
                         "content mismatch: at least one of {} siblings differs from the file",

@@ -55,8 +55,8 @@ impl Client {
         }
         let unknown = QuorumTimeout::no_response(false, request.is_write());
         if let Some(link) = self.view().links.get(&node)
-            // If the last dial failed, let a publisher move on to the next node instead of waiting
-            // for another dial.
+            // Do not redial a failing node for a write, so that a publisher can move on to the next
+            // node without waiting.
             && !(request.is_write() && link.status() == LinkStatus::Failing)
             && let Ok(connection) = link.connect(&self.shared.transport).await
             && let Ok(mut pending) = connection.send(header, request)

@@ -114,7 +114,8 @@ impl Client {
             let request = request.clone();
             tasks.spawn(async move {
                 let mut response = query(&endpoint, &node, &request).await;
-                // A client that revokes its own certificate loses its connection.
+                // Retry once if the connection closed, which happens when a client revokes its own
+                // certificate.
                 if matches!(response, Err(RevocationFetchError::Closed(_))) {
                     response = query(&endpoint, &node, &request).await;
                 }

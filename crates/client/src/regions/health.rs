@@ -36,11 +36,12 @@ const STREAK_GAP_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of request classes whose rejections are tracked at once.
 const STREAKS_MAX: usize = 32;
 
-/// If no half-open request has been rejected for this long, a ready node ends the outage.
+/// A successful readiness probe ends the outage if no half-open (trial) request has been rejected
+/// for this long.
 const REJECTION_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Consecutive rejections of one request class, uninterrupted by a success that needed the same
-/// resource.
+/// A series of consecutive rejections of one request class. It ends when the region serves a
+/// request that needs the missing resource.
 #[derive(Debug)]
 struct RejectionStreak {
     class: RequestClass,
@@ -114,7 +115,7 @@ impl RegionHealth {
 
     /// Counts a probe round, and marks the region unreachable after too many missed ones. Returns
     /// whether the round's probes should be sent.
-    pub(super) fn begin_probe_round(&mut self) -> bool {
+    pub(super) fn try_begin_probe_round(&mut self) -> bool {
         match &mut self.rounds {
             Some(PROBE_ROUNDS) => self.mark_unreachable(RegionFailure::NoResponse),
             Some(rounds) => *rounds += 1,
@@ -222,7 +223,7 @@ impl RegionHealth {
 
     /// Returns whether to use this request as the circuit breaker's half-open trial. If so,
     /// schedules the next trial.
-    pub(super) fn take_half_open(&mut self, request: &Request, now: Instant) -> bool {
+    pub(super) fn try_start_half_open_trial(&mut self, request: &Request, now: Instant) -> bool {
         let Some(RegionFailure::Rejections {
             streak,
             half_open_at,

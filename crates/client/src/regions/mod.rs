@@ -111,14 +111,14 @@ struct Region {
 }
 
 impl Region {
-    fn next_probe(&mut self) -> NodeId {
+    fn next_probe_target(&mut self) -> NodeId {
         self.probes = (self.probes + 1) % self.nodes.len();
         self.nodes[self.probes]
     }
 
     fn next_probe_batch(&mut self) -> Vec<NodeId> {
         let count = self.nodes.len().min(PROBES_PER_ROUND);
-        (0..count).map(|_| self.next_probe()).collect()
+        (0..count).map(|_| self.next_probe_target()).collect()
     }
 }
 
@@ -132,7 +132,8 @@ pub(crate) struct Regions {
     /// Whether the client chooses its local region, because none is configured.
     chooses_local_region: bool,
     allows_failover: bool,
-    /// Whether any request has been routed. Region changes before that emit no event.
+    /// Whether any request has been routed. Region changes emit events only after the first
+    /// request.
     is_used: bool,
     /// Whether the driver is calling [`Regions::tick`] periodically.
     is_ticking: bool,
@@ -152,7 +153,7 @@ impl Regions {
         random: u16,
         now: Instant,
     ) -> Self {
-        // `first` is missing from the layout if it has not joined the cluster yet.
+        // Fall back to any node of the layout if the responding node has not joined the cluster.
         let reached = layout.node(first).unwrap_or(&layout.nodes()[0]);
         let local = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
         let mut regions = Regions {
@@ -309,13 +310,14 @@ impl Regions {
     pub(crate) fn route(&mut self, request: &Request, now: Instant) -> RegionName {
         self.is_used = true;
         let local = self.all.iter_mut().find(|region| region.name == self.local);
-        if local.is_some_and(|local| local.health.take_half_open(request, now)) {
+        if local.is_some_and(|local| local.health.try_start_half_open_trial(request, now)) {
             return self.local.clone();
         }
         self.current.clone()
     }
 
-    /// The region's most recent responder, or else any of its nodes.
+    /// Returns the region's node that responded most recently. If none has responded, returns any
+    /// of its nodes.
     pub(crate) fn contact_node(&self, region: &str) -> Option<NodeId> {
         let region = self.region_by_name(region)?;
         Some(region.contact.unwrap_or(region.nodes[0]))
@@ -421,9 +423,8 @@ impl Regions {
         }
     }
 
-    /// Records that another region served a request that `rejecter` keeps rejecting. Only this
-    /// proves that the fault lies with that region, rather than with the request or the whole
-    /// cluster.
+    /// Records that another region served a request that the region `rejecter` keeps rejecting.
+    /// This proves that `rejecter` is at fault, rather than the request or the whole cluster.
     pub(crate) fn record_served_elsewhere(
         &mut self,
         rejecter: &str,
@@ -459,7 +460,7 @@ impl Regions {
 
     /// Returns the nodes to probe to find the nearest region, or none if no region can be nearer.
     /// The local region is included, because a process stall may have inflated its first sample.
-    pub(crate) fn probes_for_nearest(&mut self) -> Vec<NodeId> {
+    pub(crate) fn nearest_region_probes(&mut self) -> Vec<NodeId> {
         let is_far = self
             .local_round_trip()
             .is_some_and(|local| local > NEARER_BY);
@@ -473,7 +474,7 @@ impl Regions {
     }
 
     /// Returns the RTT probes that are due. There are none if the client cannot fail over.
-    pub(crate) fn rtt_probes(&mut self, now: Instant) -> Vec<RttProbe> {
+    pub(crate) fn take_due_rtt_probes(&mut self, now: Instant) -> Vec<RttProbe> {
         if !self.may_fail_over() || now < self.next_rtt_probe {
             return Vec::new();
         }
@@ -483,7 +484,7 @@ impl Regions {
             .map(|region| RttProbe {
                 nodes: region.nodes.clone(),
                 is_down: region.health.outage_reason().is_some(),
-                probe: region.next_probe(),
+                probe: region.next_probe_target(),
             })
             .collect()
     }
@@ -497,7 +498,7 @@ impl Regions {
 
     /// Returns whether the driver must start calling [`Regions::tick`]. If so, records that ticking
     /// has started.
-    pub(crate) fn start_ticking(&mut self) -> bool {
+    pub(crate) fn try_start_ticking(&mut self) -> bool {
         let starts = !self.is_ticking && self.needs_ticks();
         self.is_ticking |= starts;
         starts
@@ -509,7 +510,7 @@ impl Regions {
         self.is_ticking = self.needs_ticks();
         let mut probes = Vec::new();
         for region in &mut self.all {
-            if region.health.begin_probe_round() {
+            if region.health.try_begin_probe_round() {
                 probes.extend(region.next_probe_batch());
             }
         }

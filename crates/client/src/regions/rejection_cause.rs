@@ -3,7 +3,7 @@
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, Change, ExpirySpec, LockOperation, Quorum, Rejection, Request};
 
-/// The resource whose lack makes a region's nodes reject requests.
+/// The missing resource that causes a region's nodes to reject requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RejectionCause {
     Replicas,
@@ -24,8 +24,8 @@ impl RejectionCause {
 
     fn from_rejection(rejection: &Rejection, region: &str) -> Option<Self> {
         match rejection {
-            // Only a lost local majority counts, because a healthy region can also reject a request
-            // with `r=all` or `each_quorum`.
+            // Count the rejection only if the region has lost its local majority. Even a healthy
+            // region may reject a request with `r=all` or `each_quorum`.
             Rejection::Unavailable { regions, .. } => regions
                 .iter()
                 .any(|counts| counts.region == region && counts.responded <= counts.replicas / 2)
@@ -82,8 +82,8 @@ impl RequestClass {
         })
     }
 
-    /// Returns whether a successful request of this class proves that the region has regained the
-    /// resource (`cause`) whose lack made it reject the `rejected` class.
+    /// Returns whether a successful request of this class proves that the region has recovered. The
+    /// region previously rejected requests of the class `rejected` because of `cause`.
     ///
     /// A success in any bucket counts, because one unavailable key is not a region outage. The
     /// successful request must need the resource, however: a region without a quorum still serves

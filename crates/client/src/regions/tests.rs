@@ -124,7 +124,7 @@ impl World {
             let mut probes = self.regions.tick().unwrap_or_default();
             probes.extend(
                 self.regions
-                    .rtt_probes(self.now)
+                    .take_due_rtt_probes(self.now)
                     .iter()
                     .map(|rtt_probe| rtt_probe.probe),
             );
@@ -243,13 +243,13 @@ fn a_client_stall_is_not_a_region_outage() {
 fn client_fails_over_after_a_second_of_silence_and_fails_back_when_a_node_is_ready() {
     let mut world = World::in_eu(true);
     world.mark_eu_overdue();
-    assert!(world.regions.start_ticking() && !world.regions.start_ticking());
+    assert!(world.regions.try_start_ticking() && !world.regions.try_start_ticking());
     world.run(1_000, &EU);
     assert!(world.regions.is_suspect("eu") && !world.regions.has_failed_over_from("eu"));
     world.run(100, &EU);
     assert!(world.regions.has_failed_over_from("eu"));
     world.run(30_000, &EU);
-    // This node has just started, and is not ready.
+    // A response from a node that is not ready must not cause a failback.
     world.regions.record_response(NodeId(1));
     assert_eq!(world.region(), "us");
     assert!(world.regions.tick().is_some(), "an idle client probes too");
@@ -381,7 +381,7 @@ fn client_fails_over_from_a_removed_region() {
 fn only_the_first_measurement_makes_a_region_the_nearest() {
     let mut world = World::new(None, true, 13);
     world.regions.record_round_trip(NodeId(13), 220 * MS);
-    assert_eq!(world.regions.probes_for_nearest().len(), 12);
+    assert_eq!(world.regions.nearest_region_probes().len(), 12);
     for (node, ms) in [(1, 30), (7, 29)] {
         world.regions.record_round_trip(NodeId(node), ms * MS);
     }
@@ -394,7 +394,7 @@ fn only_the_first_measurement_makes_a_region_the_nearest() {
 
     let mut near = World::new(None, true, 1);
     near.regions.record_round_trip(NodeId(1), MS);
-    assert_eq!(near.regions.probes_for_nearest(), []);
+    assert_eq!(near.regions.nearest_region_probes(), []);
 }
 
 #[test]
@@ -409,15 +409,23 @@ fn the_configured_region_is_used_however_far_it_is() {
 #[test]
 fn rtts_are_probed_once_a_second_and_only_with_several_regions() {
     let World { mut regions, now } = World::in_eu(true);
-    assert_eq!(regions.rtt_probes(now), []);
-    assert_eq!(regions.rtt_probes(now + FIRST_RTT_PROBE).len(), 3);
-    assert_eq!(regions.rtt_probes(now + RTT_PROBE_INTERVAL), []);
-    assert_eq!(regions.rtt_probes(now + 2 * RTT_PROBE_INTERVAL).len(), 3);
+    assert_eq!(regions.take_due_rtt_probes(now), []);
+    assert_eq!(regions.take_due_rtt_probes(now + FIRST_RTT_PROBE).len(), 3);
+    assert_eq!(regions.take_due_rtt_probes(now + RTT_PROBE_INTERVAL), []);
+    assert_eq!(
+        regions
+            .take_due_rtt_probes(now + 2 * RTT_PROBE_INTERVAL)
+            .len(),
+        3
+    );
 
     regions.use_layout(&layout(&["eu"]));
     regions.record_no_response(NodeId(1));
-    assert_eq!(regions.rtt_probes(now + 9 * RTT_PROBE_INTERVAL), []);
-    assert!(!regions.start_ticking());
+    assert_eq!(
+        regions.take_due_rtt_probes(now + 9 * RTT_PROBE_INTERVAL),
+        []
+    );
+    assert!(!regions.try_start_ticking());
 }
 
 #[test]
@@ -463,7 +471,7 @@ fn a_slow_handshake_does_not_decide_the_local_region() {
         world
             .regions
             .record_round_trip(NodeId(first), handshake(first));
-        let probes = world.regions.probes_for_nearest();
+        let probes = world.regions.nearest_region_probes();
         assert!(probes.iter().any(|node| EU.contains(&node.0)));
         world
             .regions

@@ -29,8 +29,8 @@ pub enum ExpiryRule {
 pub struct CrdtExpiry {
     /// When the CRDT's last item expires. `None` if any item never expires.
     pub at_ms: Option<u64>,
-    /// When the CRDT's first item expires, if that is before `at_ms`. Items have different expiry
-    /// times if several nodes have created the value concurrently.
+    /// The earliest expiry time of any item, if that is before `at_ms`. Items have different expiry
+    /// times if several nodes created the value concurrently.
     pub partial_ms: Option<u64>,
 }
 

@@ -28,8 +28,8 @@ pub(crate) trait Format {
         None
     }
 
-    /// Strips the data from an expired value's payload, if a replica may do so before the other
-    /// replicas confirm the expiry.
+    /// Strips the data from an expired value's payload. Returns `None` if there is no data, or if
+    /// other replicas must confirm the expiry first.
     fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
         None
     }

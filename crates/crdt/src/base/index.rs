@@ -110,8 +110,8 @@ impl<C: ItemClass> ItemIndex<C> {
             }
         }
         for dot in diff.delta.live().iter().map(|sibling| sibling.range.dot) {
-            // Take the item's name from the record. The name in the delta shares memory with a
-            // network buffer, which the index would pin.
+            // Read the item's name from the record, not from the delta. The delta shares memory
+            // with a network buffer, which the index would otherwise pin.
             let keys = C::index_keys(record.find(dot)?)?;
             self.by_name.extend(keys.name.map(|name| (name, dot)));
             self.by_class

@@ -8,9 +8,9 @@ pub const RETRY_MS: u64 = 60_000;
 /// The minimum time for which a counter retains operation ids. It is twice [`RETRY_MS`], which
 /// tolerates a clock skew of [`RETRY_MS`].
 pub const REMEMBERED_MS: u64 = 2 * RETRY_MS;
-/// The minimum retention of an operation id that the client marks as retried: a day, because the
-/// first node that counted the operation may have crashed before replicating it. Such operations
-/// are rare.
+/// The minimum retention of an operation id that the client marks as a retry: one day. The period
+/// is long because the first node that counted the operation may have crashed before replicating
+/// it. Retries are rare.
 pub const RETRIED_OP_ID_RETENTION_MS: u64 = 86_400_000;
 /// Maximum length of an id's text in bytes.
 pub const OP_ID_BYTES_MAX: usize = 128;

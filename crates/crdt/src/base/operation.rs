@@ -17,7 +17,7 @@ pub const DEPTH_MAX: usize = 8;
 
 /// The maximum number of elements and fields in one operation, across all nesting levels. It is
 /// twice the item limit of a value, so that one operation can replace an entire value. Without this
-/// limit, a maximum-size operation could list millions of them and block the node for a second.
+/// limit, an operation could list millions of elements and block the node for a second.
 pub const NAMED_MAX: usize = 20_000;
 
 /// The error message for an operation that exceeds [`NAMED_MAX`].
@@ -397,8 +397,8 @@ impl Operation {
     }
 }
 
-/// Reads the length of a list whose entries take at least `entry_bytes_min` bytes each, and deducts
-/// the length from `remaining`, the allowance for elements and fields.
+/// Reads a list length, and deducts it from `remaining`, the number of elements and fields still
+/// allowed. Each list entry takes at least `entry_bytes_min` bytes.
 fn read_count(
     reader: &mut Reader<'_>,
     entry_bytes_min: usize,

@@ -59,8 +59,8 @@ impl KindProperties {
         !self.has_siblings
     }
 
-    /// Whether a write owner, the first replica to which writes are routed, rejects all those
-    /// writes while its clock is skewed.
+    /// Whether a write owner (the replica to which writes are routed) rejects all writes of this
+    /// kind while its clock is skewed.
     #[must_use]
     pub fn owner_needs_accurate_clock(self) -> bool {
         self.is_exclusive && self.is_ordered_by_time
@@ -72,8 +72,8 @@ impl KindProperties {
         self.has_commands && matches!(action, Action::Change(_))
     }
 
-    /// Whether an action retains values that the read before the write returned. The writing vnode
-    /// must then already have all those values, or be able to accept them.
+    /// Whether an action keeps the values that the quorum read before the write returned. If so,
+    /// the writing vnode must either have those values or be able to accept them.
     #[must_use]
     pub fn retains_pre_read_values(self, action: &Action) -> bool {
         self.has_items || matches!(action, Action::Expire(_))

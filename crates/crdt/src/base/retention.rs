@@ -3,11 +3,12 @@
 //! This metadata only resolves conflicts with delayed updates. Because each write reads and
 //! rewrites all of it, a write keeps only the newest entries that fit into a [`RetentionBudget`].
 
-/// The minimum retention of a removal whose item may still arrive from a non-replica, such as a
-/// fallback: one day, in milliseconds. An item that arrives after that is resurrected.
+/// How long a deferred removal is kept if the removed item may still arrive from a non-replica,
+/// such as a fallback: at least one day, in milliseconds. An item that arrives later is
+/// resurrected.
 pub const DEFERRED_RETENTION_MS: u64 = 86_400_000;
 
-/// How many more metadata items of one category a record may keep, and their remaining total size.
+/// The remaining item count and size that a record may spend on one category of metadata.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetentionBudget {
     items: usize,
@@ -15,7 +16,7 @@ pub(crate) struct RetentionBudget {
 }
 
 impl RetentionBudget {
-    /// The budget for expiry times whose values have no items left.
+    /// The budget for stored expiry times that no longer apply to any item.
     pub(crate) const EXPIRIES: RetentionBudget = RetentionBudget {
         items: 100,
         bytes: 0,

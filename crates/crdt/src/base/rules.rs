@@ -39,8 +39,8 @@ pub trait ValueSemantics: Debug + Sync {
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError>;
 
-    /// Removes the items from a delta that earlier writes have already replicated. `own` is the
-    /// record from which the delta was computed.
+    /// Trims a delta by omitting the items that earlier writes have already replicated. `own` is
+    /// the record from which the delta was computed.
     fn trim(&self, _delta: &mut Record, _own: &Record) -> Omission {
         Omission::default()
     }
@@ -145,8 +145,8 @@ impl dyn ValueSemantics {
     /// has no values or tombstones, and an expiry update if it would not change the expiry time.
     /// `are_equal` is true if all replicas returned the same record.
     ///
-    /// If the read found only tombstones, a delete writes them again, because a tombstone may exist
-    /// on a single replica while another still has the value.
+    /// A delete is not a no-op if the read found only tombstones. It must replicate them again,
+    /// because one replica may have the tombstone while another still has the value.
     pub fn is_noop_write(
         &self,
         write: &Write,

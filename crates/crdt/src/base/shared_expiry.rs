@@ -55,7 +55,8 @@ impl<'a> SharedExpiry<'a> {
         }
     }
 
-    /// Adds to `removed` all other expiry times that the actor of `dot` has stored for this value.
+    /// Marks the expiry times that `dot` supersedes as `removed`: those that the same actor stored
+    /// for this value under other dots.
     pub(crate) fn remove_superseded(&self, dot: Dot, removed: &mut DotSet) {
         for range in self.stored.iter().map(|sibling| sibling.range) {
             if range.dot.actor == dot.actor && range.dot != dot {
@@ -65,8 +66,9 @@ impl<'a> SharedExpiry<'a> {
     }
 }
 
-/// Evicts the oldest `unused` expiry times, which have no items, if they exceed the record's
-/// retention budget. `created_at` returns a value's creation time.
+/// Evicts the oldest `unused` expiry times until the rest fit the record's retention budget. An
+/// expiry time is unused if its value has no items left. `created_at` returns a value's creation
+/// time.
 pub(crate) fn evict_oldest_expiries<T: Ord>(
     mut unused: Vec<&Sibling>,
     created_at: impl Fn(&Sibling) -> T,

@@ -35,7 +35,7 @@ pub(crate) fn expire(
             value.expiry.change(expiry.at_ms);
         }
     }
-    // Include the values, because a replica may lack them. Such a replica also needs the tombstones
-    // of the values that they replaced.
+    // Send the values and their tombstones along with the new expiry time. A replica may lack the
+    // values, and then also needs the tombstones to remove older ones.
     Ok(Record::from_parts(live, merged.tombstones().clone()).into())
 }

@@ -22,9 +22,9 @@ use crate::base::totals::TOTALS_BYTES_MAX;
 pub struct Write {
     /// The change to apply.
     pub action: Action,
-    /// The client's causal context, if any. The write removes only the values that it covers.
-    /// Without a context, a put replaces the vnode's values, and all other removals apply to the
-    /// result of a quorum read (rule R17).
+    /// The client's causal context, if any. The write removes only the values that the context
+    /// covers. Without a context, a put replaces the vnode's local values, and any other write
+    /// removes what a quorum read returns (rule R17).
     pub context: Option<CausalContext>,
 }
 
@@ -64,8 +64,9 @@ pub struct OperationBatch {
     pub expiry: Option<ExpiryUpdate>,
 }
 
-/// Which replicas the writing vnode is in sync with. Any other replica may have counted a retry of
-/// an operation too, and the operation would count twice once its id is dropped.
+/// How many replicas the writing vnode is in sync with. This decides which expired operation ids it
+/// may drop. An out-of-sync replica may have counted a retry of the same operation, and without the
+/// id, that operation would count twice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncState {
     /// The vnode is partitioned or may have missed writes. It keeps expired operation ids, up to
@@ -74,8 +75,9 @@ pub enum SyncState {
     /// The vnode is in sync with a majority of its region. It drops the expired operation ids of
     /// the counter totals that it increments.
     Majority,
-    /// The vnode is in sync with all replicas. It also drops the expired operation ids of other
-    /// actors' totals in the same counters, and those of removed counters.
+    /// The vnode is in sync with all replicas. In addition to its own expired operation ids, it
+    /// drops those of other actors in the counters that it increments, and those of removed
+    /// counters.
     All,
 }
 
@@ -129,8 +131,8 @@ impl<'a> WriteContext<'a> {
     /// Merges a delta with the vnode's record and the pre-read result. A replica that receives an
     /// item's tombstone must also receive the item that replaced it.
     pub(crate) fn merge_with_known(self, change: &Record) -> Record {
-        // Omit the expired values of the read. A replica that has already deleted such a value
-        // would have to run a missing-value check before it could store any part of this record.
+        // Omit the expired values that the pre-read returned. Otherwise, a replica that has deleted
+        // one of them would have to run a missing-value check before storing this record.
         let mut all = self.read.clone();
         all.hide_expired(self.now_ms);
         all.merge(self.own);
@@ -242,7 +244,8 @@ pub struct Omission {
 }
 
 impl Omission {
-    /// Restores the omitted items to a trimmed delta, except those `present` on the receiver.
+    /// Adds the omitted items back to a trimmed delta. Skips items whose dots are in `present`,
+    /// because the receiver has them.
     pub fn restore(&self, delta: &mut Record, present: &DotSet) {
         let missing = self
             .items
@@ -384,8 +387,8 @@ impl Write {
     pub fn needs_read(&self) -> bool {
         match &self.action {
             Action::Put(values) => values.iter().any(|new| new.expiry.needs_current_expiry()),
-            // An empty context deletes nothing, so the read determines whether the delete is a
-            // no-op.
+            // Read first if the context is missing or empty. An empty context deletes nothing, but
+            // only a read can tell whether the delete is a no-op.
             Action::Delete => self.context.as_ref().is_none_or(CausalContext::is_empty),
             Action::Change(change) => change
                 .operations

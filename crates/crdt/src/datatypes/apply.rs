@@ -24,8 +24,8 @@ pub(super) fn apply(
     if !inputs.must_carry_read {
         return Ok(change.into());
     }
-    // The client's response depends on the removals that the read found, so the replicas that
-    // acknowledge this write must store them too.
+    // If the key has tombstones, replicate the whole merged record. The client's response depends
+    // on those removals, so the replicas that acknowledge this write must store them too.
     let has_removals = !inputs.read.tombstones().is_empty() || !inputs.own.tombstones().is_empty();
     Ok(if has_removals {
         inputs.merge_with_known(&change).into()

@@ -12,21 +12,22 @@ use crate::base::operation::{DEPTH_MAX, Operation};
 use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Limits, NextDot, OperationBatch, SyncState, WriteContext, WriteError};
-use crate::datatypes::increment::{Increment, delta_of_increments};
+use crate::datatypes::increment::{Increment, build_increment_delta};
 use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
 use crate::datatypes::limits::{
-    Entry, check_totals, check_visible_size, evict_ids, expired_chunks,
+    Entry, check_totals, check_visible_size, expired_chunks, try_fit_operation_ids,
 };
 use crate::datatypes::obsolete::removals_over_budget;
 use crate::datatypes::targets::{covers, normalize_prefixes};
 use crate::datatypes::view::View;
 
-/// Deferred removals with the same targets are merged if their retention periods end at most this
-/// many milliseconds apart: an hour.
+/// Two deferred removals with the same targets are merged only if their retention deadlines differ
+/// by at most this many milliseconds (one hour).
 const JOINED_MS: u64 = 3_600_000;
 
-/// A deferred removal of this size, excluding its targets, is not merged with later ones. Otherwise
-/// the removal of a repeatedly reset counter would never expire, and would grow with each reset.
+/// A deferred removal is no longer merged with later ones once it reaches this size in bytes,
+/// excluding its targets. Otherwise, the removal of a repeatedly reset counter would grow with each
+/// reset and never expire.
 const JOINED_BYTES_MAX: usize = 256;
 
 /// The limit for the field paths of one removal, in bytes. A deferred removal repeats the path for
@@ -115,9 +116,9 @@ pub(crate) fn change_items(
     }
     plan.check(&view, &removed, limits)?;
     if operations.id.is_some() && !plan.counts.is_empty() {
-        let ids_fit = evict_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
-        // Force pruning, which is the only way to free id chunks that are pinned by a few
-        // long-lived ids of retried operations.
+        let ids_fit = try_fit_operation_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
+        // If the operation ids still exceed their budget, force pruning by treating the vnode as in
+        // sync. Only pruning frees chunks that are pinned by a few long-lived ids.
         if !ids_fit && inputs.sync_state == SyncState::Behind {
             inputs.sync_state = SyncState::Majority;
         }
@@ -144,7 +145,7 @@ pub(crate) fn change_items(
             ));
         }
     }
-    let mut delta = delta_of_increments(&plan.counts, operations, &view, inputs, next_dot)?;
+    let mut delta = build_increment_delta(&plan.counts, operations, &view, inputs, next_dot)?;
     if let Some(deferred) = deferred {
         live.extend(counter_items_for_removal(&deferred, &view, &removed));
         let deferred = ItemPayload::Deferred(Box::new(deferred));
@@ -154,9 +155,9 @@ pub(crate) fn change_items(
     Ok(delta)
 }
 
-/// Returns the counter totals and operation id chunks to replicate with a removal. A replica that
-/// receives a total's removal also needs the total's ids, or it would count another actor's
-/// duplicate of a removed operation.
+/// Returns the counter totals and operation id chunks that must be replicated with a removal.
+/// Without the ids, a replica could not recognise another actor's duplicate of a removed increment,
+/// and would count it.
 fn counter_items_for_removal(
     removal: &DeferredRemoval,
     view: &View<'_>,
@@ -390,8 +391,8 @@ impl<'o> ChangePlan<'o> {
         let targets = normalize_prefixes(std::mem::take(&mut self.removed));
         let mut removed_sums = Vec::new();
         let mut unmatched = context.cloned().unwrap_or_default();
-        // Include items that are live in one record and removed in the other, because other
-        // replicas may lack that removal too.
+        // Search the live items of both the local record and the pre-read. An item that only one of
+        // them has removed may still be live on other replicas.
         let union;
         let view = if inputs.read.is_empty() || inputs.read == inputs.own {
             merged
@@ -426,8 +427,9 @@ impl<'o> ChangePlan<'o> {
             sums: removed_sums.into_iter().collect(),
             ..CausalContext::default()
         };
-        // A deferred removal is normally kept until all replicas have it. It is retained longer if
-        // its items may still arrive from a non-replica.
+        // Decide whether the deferred removal needs a retention period. Without one, it is dropped
+        // once all replicas have it, which is too early if its items may still arrive from a
+        // non-replica.
         let mut needs_retention = !deferred_context.sums.is_empty();
         for (began, sum) in unmatched.sums.iter() {
             let counter = sum.through;
@@ -451,8 +453,8 @@ impl<'o> ChangePlan<'o> {
         } else {
             0
         };
-        // A merged removal lasts as long as its longest part. Old removals are therefore not
-        // merged, so that they can expire.
+        // Merge only with recent deferred removals. Merging extends a removal's retention, so old
+        // ones would never expire.
         let since_ms = until_ms.saturating_sub(JOINED_MS);
         let target_bytes: usize = targets.iter().map(Bytes::len).sum();
         for (sibling, deferred) in view.deferred() {

@@ -26,7 +26,8 @@ pub(crate) struct IdempotencyRecord {
 /// A batch of idempotency records for one total, in ascending dot order. Never empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IdChunk<'a> {
-    /// The dot counter of the first increment in the chunk's total. It identifies that total.
+    /// Identifies the counter total to which the chunk belongs: the dot counter of that total's
+    /// first increment.
     began: u64,
     ids: &'a [[u8; ID_BYTES]],
     /// All fields of the idempotency records except their ids, delta-encoded.

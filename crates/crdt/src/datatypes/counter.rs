@@ -90,8 +90,8 @@ impl<'a> Counter<'a> {
     fn duplicate_excess(&self) -> Result<i128, DecodeError> {
         let mut excess = 0;
         for copies in self.duplicates()? {
-            // If a client observed and removed one duplicate, none of them counts. Otherwise only
-            // the included duplicate with the smallest dot counts.
+            // Count the operation at most once, using the included duplicate with the smallest dot.
+            // If a client has removed any duplicate, do not count the operation at all.
             let is_removed = copies
                 .values()
                 .any(|(_, status)| *status == InclusionStatus::Removed);
@@ -107,8 +107,8 @@ impl<'a> Counter<'a> {
 
     /// The operations that were counted more than once.
     fn duplicates(&self) -> Result<Vec<Copies>, DecodeError> {
-        // An actor checks its own operation ids before it counts an increment, so duplicates exist
-        // only between different totals.
+        // Look for duplicates only if there are several totals. An actor checks its own operation
+        // ids, so it never counts an operation twice.
         let mut totals = self
             .chunks
             .iter()
@@ -129,8 +129,8 @@ impl<'a> Counter<'a> {
                         counter: record.at,
                         ..total
                     };
-                    // Key by dot, because two versions of an id chunk that is not full yet may
-                    // contain the same entry.
+                    // Deduplicate by dot, because two versions of the same id chunk may contain the
+                    // same entry.
                     let copies = operations.entry(record.id).or_default();
                     copies.insert(dot, (record.amount, self.status(dot, total)));
                 }
@@ -145,7 +145,8 @@ impl<'a> Counter<'a> {
             _ if self.is_removed(began, dot.counter) => InclusionStatus::Removed,
             Some(total) if total.through >= dot.counter => InclusionStatus::Included,
             Some(_) => InclusionStatus::Pending,
-            // A missing total was removed completely, and all replicas have that removal.
+            // Treat the operation as removed. A total is absent only after all replicas have
+            // received its complete removal.
             None => InclusionStatus::Removed,
         }
     }

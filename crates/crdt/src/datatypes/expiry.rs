@@ -17,7 +17,7 @@ use crate::datatypes::visible::{items, unexpired, value_of};
 
 /// Computes the delta for a CRDT that has or receives an expiry time. Items that have expired
 /// locally are no longer part of the value. The delta also removes the expired items that
-/// [`expired_removals`] selects.
+/// [`select_expired_items`] selects.
 pub(crate) fn change_with_ttl(
     kind: Kind,
     operations: &OperationBatch,
@@ -31,13 +31,14 @@ pub(crate) fn change_with_ttl(
     all.merge(inputs.read);
     let visible = unexpired(&all, now_ms);
     let items = items(&visible);
-    // Items have different expiry times if several nodes created the value concurrently.
+    // Find the item that expires last. Items have different expiry times if several nodes created
+    // the value concurrently.
     let latest = items.iter().max_by_key(|(item, end)| {
         let has_ttl = item.expiry.ever_had_ttl();
         (end.unwrap_or(u64::MAX), has_ttl, item.value_name())
     });
-    // Each item stores the incarnation id (`name`) of its value, so it expires with that value even
-    // if it arrives after the key has received a new value.
+    // Choose the incarnation id (`name`) for the new items: that of the current value, or a fresh
+    // one. The id makes a delayed item expire with its own value, not with a newer one.
     let name = match latest {
         Some((latest, _)) => latest.value_name(),
         None => {
@@ -46,8 +47,9 @@ pub(crate) fn change_with_ttl(
         }
     };
     let expiry = Expiry::for_item(name);
-    // An increment normally continues its node's total, but starts a new one if that total has a
-    // different expiry time. Otherwise a continuously used counter would never expire.
+    // Keep only the local items that have the current expiry time, so that an increment starts a
+    // new total instead of continuing an older one. Otherwise, a continuously used counter would
+    // never expire.
     let mut continued = inputs.own.live().to_vec();
     continued.retain(|item| {
         let is_same = item.expiry == expiry || !is_client_visible(&item.payload);
@@ -59,8 +61,8 @@ pub(crate) fn change_with_ttl(
         read: &visible,
         ..inputs
     };
-    // A write that creates a new value removes items that expired before the previous value was
-    // created.
+    // If this write creates a new value, also remove old items: those that had expired by the time
+    // the previous value was created.
     let up_to_ms = if items.is_empty() {
         all.expiries()
             .map(|sibling| sibling.expiry.since_ms())
@@ -71,21 +73,21 @@ pub(crate) fn change_with_ttl(
     };
     // Cap the time, because the node that created the previous value may have a fast clock.
     let up_to_ms = up_to_ms.min(now_ms);
-    let (mut removed, limits) = expired_removals(&all, inputs.limits, up_to_ms, now_ms);
+    let (mut removed, limits) = select_expired_items(&all, inputs.limits, up_to_ms, now_ms);
     let mut change = change_items(kind, operations, own, context, limits, next_dot);
     if limits != inputs.limits && change.as_ref().is_err_and(is_limit_error) {
         // Free up space by removing all expired items, and try again.
-        removed = expired_removals(&all, inputs.limits, now_ms, now_ms).0;
+        removed = select_expired_items(&all, inputs.limits, now_ms, now_ms).0;
         change = change_items(kind, operations, own, context, inputs.limits, next_dot);
     }
     let mut change = change?;
     if change.live().iter().all(|item| is_removal(&item.payload)) {
-        // The delta adds no data. A removal still sets the expiry time of the remaining items, but
-        // a retried increment does not.
+        // The delta adds no data, so the write is a removal or a retried increment. Only for a
+        // removal, apply the new expiry time to the remaining items.
         if new_expiry.is_some_and(|new| new.rule != ExpiryRule::IfNew) && operations.id.is_none() {
             let mut remaining: Vec<&Sibling> = items.iter().map(|(item, _)| *item).collect();
             remaining.retain(|item| !change.tombstones().contains(item.range.dot));
-            change.merge(&expiry_delta(
+            change.merge(&build_expiry_delta(
                 &remaining, &all, new_expiry, inputs, next_dot,
             ));
         }
@@ -105,7 +107,7 @@ pub(crate) fn change_with_ttl(
                 .map(|(item, _)| *item)
                 .chain(live.iter().filter(|item| !is_removal(&item.payload)))
                 .collect();
-            expiry_delta(&items, &all, new_expiry, inputs, next_dot)
+            build_expiry_delta(&items, &all, new_expiry, inputs, next_dot)
         }
         None => {
             let new = SharedExpiry::new(name, []);
@@ -130,14 +132,14 @@ fn is_limit_error(error: &WriteError) -> bool {
     )
 }
 
-/// Returns the expired items that a write removes from the record `all`, and the limits that remain
-/// for the current value after the other expired items are charged. Without these removals, a rate
-/// limiter's record would grow with each period.
+/// Selects the expired items that a write removes from the record `all`. Without these removals, a
+/// rate limiter's record would grow with each period. Also returns `limits`, reduced by the size of
+/// the expired items that stay.
 ///
-/// Items are removed if they had expired at `up_to_ms`. An expiry time is removed after its last
-/// item, unless it was shortened: without it, a delayed item would reappear until its value's
-/// original expiry time. The newest of these shortened expiry times are kept until then.
-fn expired_removals(
+/// An item is removed if it had expired at `up_to_ms`. A stored expiry time is removed after its
+/// last item. A shortened expiry time is instead kept until the original deadline, as far as the
+/// retention budget allows, because a delayed item would otherwise reappear.
+fn select_expired_items(
     all: &Record,
     mut limits: Limits,
     up_to_ms: u64,
@@ -171,9 +173,9 @@ fn expired_removals(
     (removed, limits)
 }
 
-/// Returns the earliest initial expiry time, at or after `first`, that no other value of the key
-/// uses. Sharing one could resurrect an expired value with the new value's expiry time. `first` may
-/// already have passed during the pre-read.
+/// Chooses the initial expiry time for a new value: the earliest time at or after `first` that no
+/// other value of the key uses. Reusing a time could resurrect an expired value. `first` may be in
+/// the past, because the pre-read takes time.
 fn unique_first_expiry_ms(first: u64, all: &Record, now_ms: u64) -> u64 {
     (first.max(now_ms + 1)..)
         .find(|candidate| !is_used(all, ExpiryTime::new(Some(*candidate))))
@@ -185,9 +187,10 @@ fn is_used(all: &Record, name: ExpiryTime) -> bool {
     all.live().iter().any(|s| s.value_name() == name)
 }
 
-/// Returns a delta with the expiry times of the values to which these items belong. `all` is the
-/// key's record. If the client sets an `expiry`, the delta also contains the items that had no TTL.
-fn expiry_delta(
+/// Returns a delta that stores the expiry time of each value to which these items belong. `all` is
+/// the key's record. If the client sets an `expiry`, the delta also rewrites the items that had no
+/// TTL.
+fn build_expiry_delta(
     items: &[&Sibling],
     all: &Record,
     expiry: Option<ExpiryUpdate>,
@@ -206,8 +209,8 @@ fn expiry_delta(
         let current = shared.current().unwrap_or(name);
         let new = expiry.filter(|new| !new.is_noop_for(current.at_ms()));
         let time = new.map_or(current, |new| current.changed(new.at_ms));
-        // Without a stored expiry time, items expire at their value's initial one, which is also
-        // its incarnation id (`name`).
+        // Skip storing an expiry time that equals the value's initial one. The items carry that
+        // time as their incarnation id (`name`).
         if time == name && (inputs.is_fallback || shared.current().is_none()) {
             continue;
         }
@@ -222,10 +225,11 @@ fn expiry_delta(
         && let Some(at_ms) = new.at_ms
         && items.iter().any(lacks_ttl)
     {
-        let name = ExpiryTime::first_unused_name(|name| is_used(all, name));
+        let name = ExpiryTime::first_unused_incarnation_id(|name| is_used(all, name));
         let time = ExpiryTime::default().changed(Some(at_ms));
         live.push(SharedExpiry::new(name, []).build_sibling(time, inputs, next_dot));
-        // A replica that receives a counter total also needs the total's idempotency records.
+        // Rewrite all items without a TTL, including operation id chunks. A replica must never
+        // receive a counter total without its ids.
         let parts = visible
             .live()
             .iter()
@@ -255,14 +259,14 @@ pub(crate) fn expire(
         return Ok(Change::default());
     }
     let items: Vec<&Sibling> = items(&visible).into_iter().map(|(item, _)| item).collect();
-    let mut change = expiry_delta(&items, &all, Some(expiry), inputs, next_dot);
+    let mut change = build_expiry_delta(&items, &all, Some(expiry), inputs, next_dot);
     if visible
         .live()
         .iter()
         .any(|item| inputs.own.find(item.range.dot).is_none())
     {
-        // The client's response is built from this vnode's record, so add the items that the record
-        // lacks.
+        // Add the visible items to the delta. The client's response is built from this vnode's
+        // record, which may lack some of them.
         change.merge(&visible);
     }
     Ok(change.into())

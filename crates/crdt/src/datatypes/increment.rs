@@ -50,7 +50,7 @@ impl Increment {
 
 /// Computes the delta of increments. It includes all id chunks of each updated total, because a
 /// replica must never receive a total without its ids (decision 23).
-pub(super) fn delta_of_increments(
+pub(super) fn build_increment_delta(
     increments: &[Increment],
     operations: &OperationBatch,
     view: &View<'_>,
@@ -62,8 +62,8 @@ pub(super) fn delta_of_increments(
     } else {
         REMEMBERED_MS
     };
-    // Counter totals outlive their id chunks, so give them consecutive dots, which take a single
-    // interval in a dot set.
+    // Allocate the dots of all totals first, so that they are consecutive. Totals outlive their id
+    // chunks, and consecutive dots take only one interval in a dot set.
     let total_dots: Vec<DotRange> = increments.iter().map(|_| next_dot()).collect();
     let absent = Counter::default();
     let mut delta = DeltaBuilder {
@@ -117,8 +117,8 @@ impl DeltaBuilder<'_> {
         });
     }
 
-    /// Removes the existing counter total that the actor of `next` continues, and returns it.
-    /// Returns a new total if there is none.
+    /// Marks the current counter total of `next`'s actor as removed, and returns it so that the
+    /// caller can write its next version. Returns an empty total if the actor has none.
     ///
     /// Only totals in the vnode's own record qualify, because another replica may have an older
     /// version.
@@ -154,8 +154,8 @@ impl DeltaBuilder<'_> {
             self.removed.push(item.range);
             records = chunk.records()?;
         }
-        // Pruning visits all operation ids of the counter, so a busy counter prunes only once per
-        // chunk.
+        // Prune only when starting a new chunk, or when at least half of the open chunk has
+        // expired. Pruning scans all operation ids of the counter.
         let now_ms = self.inputs.now_ms;
         let expired = records
             .iter()
@@ -186,8 +186,8 @@ impl DeltaBuilder<'_> {
             }
             let mut survivors = chunk.records()?;
             survivors.retain(|record| retained.contains(dot.actor, record));
-            // The ids of a few retried or duplicated operations must not pin a whole chunk for a
-            // day, or forever.
+            // Detect a sparse chunk, whose remaining ids can move to the open chunk. Otherwise, a
+            // few long-lived ids of retried or duplicated operations would pin the whole chunk.
             let expires_soon = now_ms + 1..=now_ms + REMEMBERED_MS;
             let is_sparse = 2 * survivors.len() <= chunk.ids().len()
                 && !survivors

@@ -144,8 +144,8 @@ impl DataTypeIndex {
         projection(record, &dots)
     }
 
-    /// Returns the limits for a write to `projected`, a subset of the record's items. They leave
-    /// the subset only the headroom that the full record is guaranteed to have.
+    /// Returns the limits for a write to `projected`, a subset of the record's items. The limits
+    /// are reduced so that any write that fits the subset also fits the full record.
     fn limits_for(&self, projected: &Record, limits: Limits) -> Option<Limits> {
         let size = VisibleSize::after_write(&View::decode(projected).ok()?, &DotSet::new(), &[]);
         let used = self.usage.visible;
@@ -156,9 +156,9 @@ impl DataTypeIndex {
         })
     }
 
-    /// Whether the expiry rules can be evaluated on a projection, a subset of the record's items.
-    /// The whole record is needed to remove expired items, to give all items their first TTL, or if
-    /// the item that represents a class in the projection was removed.
+    /// Whether a projection (a subset of the record's items) suffices to evaluate the expiry rules.
+    /// The whole record is needed if the write must remove expired items or give all items their
+    /// first TTL. It is also needed if a class representative in the projection was removed.
     fn can_evaluate_expiry(
         &self,
         projected: &Record,

@@ -137,8 +137,8 @@ fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
         if Kind::from_code(code).is_none() {
             return Ok((place, code, reader));
         }
-        // `depth` may reach one more than the nesting depth of maps, because it includes the item
-        // in the innermost map.
+        // Allow one more path segment than the map nesting limit, because `depth` also counts the
+        // item in the innermost map.
         if depth > DEPTH_MAX {
             return Err(DecodeError::NotCanonical("map nesting too deep"));
         }

@@ -11,8 +11,9 @@ use crate::datatypes::counter::Counter;
 use crate::datatypes::item::{Item, ItemPayload, parse};
 use crate::datatypes::view::View;
 
-/// While an id chunk has any retained operation id, at least its size divided by this number counts
-/// toward the budget. This bounds the record's size even if each chunk retains only one id.
+/// A chunk that still holds a retained operation id is charged at least `size /
+/// SPARSE_CHUNK_DIVISOR` bytes. This bounds the record's size even if each chunk retains only one
+/// id.
 const SPARSE_CHUNK_DIVISOR: usize = 4;
 
 /// Deducts an item's size from the limit for its category.
@@ -113,8 +114,8 @@ impl VisibleSize {
     }
 }
 
-/// Rejects a write that enlarges the value beyond a limit. A value that concurrent writes have
-/// made too large still accepts all other writes.
+/// Rejects a write that grows the value beyond a limit. If concurrent writes have already made the
+/// value too large, writes that do not grow it are accepted.
 pub(super) fn check_visible_size(
     view: &View<'_>,
     removed: &DotSet,
@@ -174,7 +175,7 @@ pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteErr
 ///
 /// # Errors
 /// If the ids that must be retained exceed the budget on their own.
-pub(super) fn evict_ids(
+pub(super) fn try_fit_operation_ids(
     view: &View<'_>,
     limit: usize,
     now_ms: u64,
@@ -209,7 +210,7 @@ pub(super) fn evict_ids(
     Ok(size <= limit)
 }
 
-/// Returns the id chunks of removed counters in which all operation ids have expired.
+/// Returns the dots of the fully expired operation id chunks that belong to removed counters.
 pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, DecodeError> {
     let removed = view
         .counters

@@ -25,7 +25,7 @@ use crate::datatypes::view::View;
 pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, DecodeError> {
     let view = View::decode(record)?;
     let removals = view.removals();
-    let reduced = reduced_totals(&view, None);
+    let reduced = partly_removed_totals(&view, None);
     let mut retained = BTreeMap::new();
     if agreed {
         for (place, counter) in &view.counters {
@@ -60,10 +60,12 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     Ok(obsolete)
 }
 
-/// Returns the oldest deferred removals that exceed the retention budget, and the items that they
-/// hide. Evicting them does not change the visible value. However, if an actor has since
-/// incremented a removed total, that total counts in full when it arrives. A removal is kept if it
-/// still `awaits_items` that its client observed, or if it reduces a total further than `new` does.
+/// Returns the dots to evict when deferred removals exceed their retention budget: the oldest
+/// removals, and the items that they hide.
+///
+/// Eviction does not change the visible value. However, if a newer version of a removed counter
+/// total arrives later, it counts in full. A removal is never evicted while it `awaits_items` that
+/// its client observed, or while it subtracts more from a total than `new` does.
 ///
 /// # Errors
 /// If the record is not a valid counter, set or map.
@@ -75,7 +77,7 @@ pub(crate) fn removals_over_budget(
 ) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
-    let reduced = reduced_totals(view, Some(new));
+    let reduced = partly_removed_totals(view, Some(new));
     let mut budget = RetentionBudget::DEFERRED_REMOVALS;
     let mut oldest = DotSet::new();
     for (sibling, removal) in removals {
@@ -92,9 +94,9 @@ pub(crate) fn removals_over_budget(
     Ok(oldest)
 }
 
-/// Returns the totals that deferred removals have only partly removed, except those from which
-/// `new` removes at least as much.
-fn reduced_totals(view: &View<'_>, new: Option<&DeferredRemoval>) -> BTreeSet<Dot> {
+/// Returns the counter totals that deferred removals have partly removed. Omits a total if the
+/// removal `new` subtracts at least as much from it.
+fn partly_removed_totals(view: &View<'_>, new: Option<&DeferredRemoval>) -> BTreeSet<Dot> {
     let mut reduced = BTreeSet::new();
     for (place, counter) in &view.counters {
         let new = new.filter(|new| covers(&new.targets, place));

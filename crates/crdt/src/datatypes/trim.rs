@@ -13,7 +13,7 @@ use crate::datatypes::item::id_chunk;
 
 /// See [`ValueSemantics::trim`](crate::ValueSemantics::trim).
 pub(super) fn trim(delta: &mut Record, own: &Record) -> Omission {
-    // For each counter total whose newest chunk has been visited, the newest chunk that is omitted.
+    // Maps each counter total seen so far to its newest omitted chunk, if any.
     let mut dependencies: BTreeMap<Dot, Option<Dot>> = BTreeMap::new();
     let mut omitted = Vec::new();
     let mut kept = Vec::new();

@@ -95,8 +95,8 @@ impl<'a> View<'a> {
                 }
                 _ => continue,
             };
-            // All items of a counter total have the same field path, so each reset is checked only
-            // against the first item.
+            // Match each reset against only the first item of its counter total, because all items
+            // of a total have the same field path.
             let first = resets.partition_point(|(total, _)| *total < began);
             let resets_of_total = resets[first..]
                 .iter_mut()

@@ -48,8 +48,8 @@ fn mix_bits(x: u64) -> u64 {
 }
 
 impl<'a> Cell<'a> {
-    /// Records an assignment, unless a later one is known. A field removal has already deleted the
-    /// assignments that it observed, so it loses to every remaining one.
+    /// Records an assignment, unless a later one is known. A field removal loses to every
+    /// assignment, because the assignments that it observed are no longer in the record.
     pub(super) fn assign(&mut self, new: Assignment<'a>) {
         let order = |assignment: &Assignment<'_>| {
             (
@@ -137,8 +137,9 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// The client-visible score of a member: the reply to the last increment, unless there were
-    /// concurrent ones. In that case totals are added in actor order, so all replicas round alike.
+    /// Returns a member's client-visible score. Without concurrent increments, this is the result
+    /// of the last increment. Otherwise, the totals are added in actor order, so that all replicas
+    /// round the same way.
     pub(super) fn score(&self) -> Option<Score> {
         let mut score = self
             .assigned

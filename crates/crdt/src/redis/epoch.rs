@@ -9,9 +9,9 @@
 /// varint.
 const FRACTION_BITS: u32 = 21;
 
-/// The number of distinct random amounts by which a new epoch can advance. At least 128 epochs then
-/// fit into a millisecond. If fewer did, a hot key's epochs would run ahead of the clock and win
-/// over later writes from other regions.
+/// The number of possible random steps by which a new epoch advances. It is small enough that at
+/// least 128 epochs fit into a millisecond. Otherwise, a hot key's epochs would run ahead of the
+/// clock and win over later writes from other regions.
 const STEPS: u64 = 1 << 14;
 
 /// Returns a new epoch that starts at `now_ms`, or after `latest` if the clock is behind.

@@ -98,23 +98,24 @@ pub(super) fn delta(
     next_dot: NextDot<'_>,
 ) -> Record {
     let change = Writer::new(state, buffer, inputs, next_dot).write();
-    // The replies depend on removals in the local record or the pre-read, so the replicas that
-    // acknowledge this write must store those removals too.
+    // Decide whether to replicate the whole record instead of only the delta. If the replies depend
+    // on earlier removals, the replicas that acknowledge this write must store those removals too.
     let follows_read = inputs.must_carry_read && !change.is_empty();
-    // A removal that finds nothing to remove may be a client's retry after an unknown outcome.
+    // Do the same for a removal that found nothing to remove, because it may be a client's retry
+    // after an unknown outcome.
     let may_be_repeated = (change.is_empty() || state.has_nothing_to_delete())
         && commands
             .iter()
             .any(|command| !command.adds() && !command.only_reads());
-    // The tombstones of a self-contained record come from a `SET`, which does not count as a
-    // removal.
+    // Check whether the record contains removals. The tombstones of a self-contained record
+    // normally do not count, because they come from a `SET`.
     let has_removals = || {
         all.needs_purge()
             || (follows_read && !all.tombstones().is_empty())
             || state.has_delete_markers()
     };
-    // The pre-read may have found items that this replica lacks. Other replicas may delete their
-    // data if only this replica knows the extended expiry time.
+    // Also replicate the whole record if the pre-read found items that this replica lacks.
+    // Otherwise, their data could be deleted by replicas that have not seen the TTL extension.
     let is_missing_data = follows_read
         && inputs
             .read

@@ -18,8 +18,8 @@ use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projec
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext};
 
-/// A materialized view with more stale fields or elements than this is dropped, because the replica
-/// evidently only merges writes and does not use the view.
+/// The materialized view is dropped once it has more stale fields or elements than this. So many
+/// stale entries mean that the replica only merges writes and does not read the view.
 const STALE_NAMES_MAX: usize = 2048;
 
 /// The memory overhead per item of a materialized view, in bytes: its B-tree entry and allocations.
@@ -219,10 +219,10 @@ impl RedisIndex {
         )
     }
 
-    /// Projects the record onto the items with these names, all metadata, and the latest other item
-    /// of each class. The mutator derives its epoch, low-water mark and timestamp from those
-    /// representatives. Items with the same name determine each other's visibility, so they are
-    /// included together.
+    /// Returns a projection: a subset of the record with the items that have these names, all
+    /// metadata, and one representative (the latest other item) of each class. The delta mutator
+    /// derives its epoch, low-water mark and timestamp from the representatives. Items with the
+    /// same name are included together, because they determine each other's visibility.
     fn project(&self, record: &Record, names: &BTreeSet<Bytes>) -> Record {
         let mut dots: BTreeSet<_> = names
             .iter()

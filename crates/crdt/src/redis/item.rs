@@ -92,9 +92,9 @@ pub(super) struct IncrementTotal<'a> {
 pub(super) enum IncrementValue {
     /// The sum for a string or a hash field.
     Decimal(Decimal),
-    /// The sum for a sorted set member. Floating-point addition rounds at each step, so the score
-    /// plus `sum` may differ from the `result` that the last increment returned. `seen` is the
-    /// fingerprint of the member's items after that increment.
+    /// The sum for a sorted set member. `result` is the score that the last increment returned,
+    /// which rounding may make differ from the assigned score plus `sum`. `seen` is the fingerprint
+    /// of the member's items after that increment.
     Score {
         sum: Score,
         result: Score,
@@ -354,7 +354,7 @@ pub(super) fn decode_epoch(sibling: &Sibling) -> Result<u64, DecodeError> {
 }
 
 /// Returns the incarnation id that all siblings of an epoch store in their expiry metadata.
-pub(super) fn value_name_of_epoch(epoch: u64) -> ExpiryTime {
+pub(super) fn epoch_to_incarnation_id(epoch: u64) -> ExpiryTime {
     ExpiryTime::numbered(epoch)
 }
 
@@ -419,7 +419,7 @@ mod tests {
                 let sibling = Sibling {
                     range: DotRange::single(dot),
                     payload: item.payload(),
-                    expiry: Expiry::for_item(value_name_of_epoch(100)),
+                    expiry: Expiry::for_item(epoch_to_incarnation_id(100)),
                 };
                 assert_eq!(Item::decode(&sibling), Ok(item));
             }

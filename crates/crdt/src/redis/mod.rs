@@ -259,8 +259,8 @@ fn prunable_dots(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
             RedisItemPayload::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };
-        // Prune items that arrived after their expiry entry was deleted, because garbage collection
-        // only finds items whose expiry entry is in the record.
+        // Prune expired items that arrived after their expiry entry was deleted. Garbage collection
+        // would miss them, because it finds items through that entry.
         let is_late = state.is_orphaned(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
         if is_late || !is_needed {
             removed.insert_range(stored.sibling.range);

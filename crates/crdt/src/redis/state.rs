@@ -31,9 +31,9 @@ pub(super) struct State<'a> {
     expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
     /// All epochs below this one have been deleted.
     pub(super) low_water_mark: u64,
-    /// The last epoch that had expired when the latest one started. Earlier epochs without an
-    /// expiry time count as expired too: a node may have added to one before it received its expiry
-    /// time.
+    /// The newest epoch that had expired by the time the latest epoch started. Earlier epochs
+    /// without an expiry time count as expired too, because a node may have written to one before
+    /// learning of its TTL.
     last_ended: u64,
     /// The latest known epoch.
     pub(super) latest: u64,
@@ -229,15 +229,15 @@ impl<'a> State<'a> {
         self.visible().map(|stored| stored.item.epoch).collect()
     }
 
-    /// Returns the epoch in which updates to the current value are written: the one that expires
-    /// last.
+    /// Returns the epoch to which updates of the current value are written. If several epochs are
+    /// visible, this is the one that expires last.
     pub(super) fn epoch_for_updates(&self) -> Option<u64> {
         let last = self.visible().max_by_key(|stored| stored.expiry_order());
         last.map(|stored| stored.item.epoch)
     }
 
-    /// Whether there is nothing that a `DEL` could remove. An expired value counts, because another
-    /// replica may have extended it.
+    /// Whether a `DEL` would have nothing to remove. Returns `false` for an expired value, because
+    /// another replica may have extended its TTL.
     pub(super) fn has_nothing_to_delete(&self) -> bool {
         self.expiries.is_empty() && self.delete_markers().count() == self.items.len()
     }
@@ -263,8 +263,9 @@ impl<'a> State<'a> {
         items.chain(expiries).collect()
     }
 
-    /// Returns the siblings of epochs that had expired both at `now_ms` and when the latest epoch
-    /// started. Unless they are removed, a rate limiter's record grows with each window.
+    /// Returns the dots of the epochs that have expired at `now_ms` and had expired before the
+    /// latest epoch started. Removing them keeps a rate limiter's record from growing with each
+    /// window.
     pub(super) fn expired_dots(&self, now_ms: u64) -> DotSet {
         let items = self
             .items
@@ -317,8 +318,8 @@ impl<'a> State<'a> {
         latest_expiry_ms(self.visible().map(|stored| stored.end_ms))
     }
 
-    /// When the value and its first item expire. A removed field counts, because its expiry may
-    /// uncover an older value.
+    /// Returns the value's expiry time and the earliest expiry time of its items. Removed-field
+    /// markers count as items, because an older value may become visible when one expires.
     pub(super) fn expiry(&self) -> CrdtExpiry {
         CrdtExpiry::new(self.end_ms(), self.current().map(|stored| stored.end_ms))
     }
@@ -333,8 +334,8 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether all items expire at the same time. If they do not, a superseded item may become
-    /// visible again, as may an item whose deleted data is restored.
+    /// Whether all items expire at the same time, and none has had its data deleted. Otherwise, an
+    /// item that is invisible now may become visible later.
     pub(super) fn expires_uniformly(&self) -> bool {
         let items = self
             .current()

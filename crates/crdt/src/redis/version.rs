@@ -57,8 +57,8 @@ pub(super) fn check(
     record: &Record,
     tombstones_kept_ms: u64,
 ) -> Result<(), WriteError> {
-    // The version's age excludes the time that the write spent in flight, so reserve a fifth of the
-    // tombstone retention period for that time.
+    // Accept a version only up to four fifths of the tombstone retention period. The rest is a
+    // margin for the time that the write spent in flight, which the age excludes.
     let age_ms_max = tombstones_kept_ms / 5 * 4;
     let mut current = None;
     for (expected, age_ms) in commands

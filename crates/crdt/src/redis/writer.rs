@@ -11,7 +11,7 @@ use super::cell::{Cell, fingerprint};
 use super::epoch;
 use super::item::{
     FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, encode_score,
-    value_name_of_epoch,
+    epoch_to_incarnation_id,
 };
 use super::state::{State, start_timestamp};
 use crate::base::retention::RetentionBudget;
@@ -33,8 +33,9 @@ pub(super) struct Writer<'a, 'n> {
     timestamp: Timestamp,
     live: Vec<Sibling>,
     removed: DotSet,
-    /// The dots of replaced counter totals and removed list elements. They are not found in dot
-    /// order, so inserting them into `removed` one by one would take quadratic time.
+    /// The dots of replaced counter totals and removed list elements, in no particular order. They
+    /// are collected here because inserting unsorted dots into `removed` one by one takes quadratic
+    /// time.
     removed_unsorted: Vec<DotRange>,
     /// The remaining retention budget for the markers of removed hash fields.
     retention_budget: RetentionBudget,
@@ -49,8 +50,8 @@ impl<'a, 'n> Writer<'a, 'n> {
     ) -> Self {
         let now_ms = inputs.now_ms;
         let is_renewed = buffer.changes().is_renewed;
-        // After a clock jump, the latest epoch may be far in the future. A write that removes
-        // everything may start an earlier epoch.
+        // If the write replaces the whole value, ignore a latest epoch that a clock jump put far in
+        // the future. The new epoch then follows the local clock.
         let latest = if is_renewed && start_timestamp(state.latest).is_ahead(now_ms) {
             0
         } else {
@@ -93,8 +94,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         } else {
             self.write_changes();
         }
-        // The commands reverted their own addition, but `WATCH` still needs a new dot to detect the
-        // write.
+        // If the commands undid their own addition, write a delete marker, so that `WATCH` sees a
+        // new dot and detects the write.
         if has_added && self.live.is_empty() && self.removed.is_empty() {
             self.put(RedisItemPayload::DeleteMarker);
         }
@@ -113,8 +114,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.removed.join(&self.state.hidden_dots());
         self.removed
             .join(&self.state.expired_dots(self.inputs.now_ms));
-        // The new items record which epochs were deleted (the low-water mark), so the delete
-        // markers are redundant.
+        // Remove the delete markers. They are redundant, because the new items record which epochs
+        // were deleted (the low-water mark).
         for marker in self.state.delete_markers() {
             self.removed.insert_range(marker.range);
         }
@@ -174,7 +175,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.live.push(Sibling {
             range,
             payload: item.payload(),
-            expiry: Expiry::for_item(value_name_of_epoch(self.epoch)),
+            expiry: Expiry::for_item(epoch_to_incarnation_id(self.epoch)),
         });
     }
 
@@ -299,8 +300,8 @@ impl<'a, 'n> Writer<'a, 'n> {
                 self.removed_unsorted.push(sibling.range);
             }
         }
-        // New elements before the first old one get positions below the old list. All others get
-        // positions above it.
+        // Assign positions to the new elements. Those before the first existing element are
+        // prepended, and the rest are appended.
         let prepended = origins.iter().position(Option::is_some).unwrap_or(0);
         let first = before.first().map_or(0, |(position, ..)| *position);
         let mut last = before.last().map_or(0, |(position, ..)| *position);
@@ -391,7 +392,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         if self.is_new {
             if buffer.expires_ms().is_some() {
                 let first = ExpiryTime::new(buffer.expires_ms());
-                let new = SharedExpiry::new(value_name_of_epoch(self.epoch), []);
+                let new = SharedExpiry::new(epoch_to_incarnation_id(self.epoch), []);
                 self.live
                     .push(new.build_sibling(first, inputs, self.next_dot));
             }
@@ -401,8 +402,10 @@ impl<'a, 'n> Writer<'a, 'n> {
             return;
         }
         for epoch in self.state.epochs() {
-            let shared =
-                SharedExpiry::new(value_name_of_epoch(epoch), self.state.epoch_expiries(epoch));
+            let shared = SharedExpiry::new(
+                epoch_to_incarnation_id(epoch),
+                self.state.epoch_expiries(epoch),
+            );
             let current = shared.current().unwrap_or_default();
             let new =
                 shared.build_sibling(current.changed(buffer.expires_ms()), inputs, self.next_dot);

@@ -16,7 +16,7 @@ const QUIET: Duration = Duration::from_secs(4);
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let client = scenario.client(Region::Eu);
     let paused = scenario.shop.pause().await;
-    // The workload's last writes may still be replicating to the other regions.
+    // Wait first, because the workload's last writes may still be replicating to other regions.
     tokio::time::sleep(QUIET).await;
     let began = Instant::now();
     let before = scenario.regions.cross_region_bytes();

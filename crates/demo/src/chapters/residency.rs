@@ -35,8 +35,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
                 .shop
                 .put(&client, &key, value.as_bytes(), Quorum::Local)
         };
-        // The killed node may have received this write. The outcome is then unknown, so the client
-        // retries.
+        // Retry on failure. If the killed node received this write, its outcome is unknown.
         let done = match put().await {
             Err(error) if error.is_outcome_unknown() => put().await,
             done => done,

@@ -107,7 +107,8 @@ impl AccessRules {
         let site = header_text(&parts.headers, SEC_FETCH_SITE);
         match header_text(&parts.headers, ORIGIN) {
             Some(origin) => self.check_origin(origin, host)?,
-            // Browsers omit `Origin` when they load an image or a script.
+            // Without `Origin`, rely on `Sec-Fetch-Site` to reject cross-site requests. Browsers
+            // omit `Origin` when they load an image or a script.
             None if matches!(site, Some("cross-site" | "same-site")) => {
                 return Err(origin_not_allowed("another site"));
             }
@@ -139,7 +140,8 @@ impl AccessRules {
     }
 
     fn check_host(&self, host: Option<&str>) -> Result<(), Problem> {
-        // Browsers always send `Host`, so a request without it cannot be a DNS rebinding attack.
+        // Accept a request without `Host`. Browsers always send that header, so the request cannot
+        // be a DNS rebinding attack.
         let Some(host) = host else {
             return Ok(());
         };

@@ -58,8 +58,8 @@ pub(super) struct RequestMemory {
 struct Charges {
     /// The sum of all charges.
     total_bytes: usize,
-    /// Reserves the part of `total_bytes` above [`FLOOR_BYTES`]. It is not attributed to an
-    /// address, because legitimate clients may share the attacker's address.
+    /// The pool reservation for the part of `total_bytes` above [`FLOOR_BYTES`]. It is not charged
+    /// to a client address, because legitimate clients may share an attacker's address.
     permit: ResourcePermit,
     /// The charges per client address, oldest first. No queue is empty.
     by_address: BTreeMap<ClientAddress, VecDeque<Charge>>,
@@ -73,7 +73,7 @@ struct Charge {
 
 impl Charges {
     /// Changes the sum of all charges. Returns false if the pool has no room for an increase.
-    fn set_total(&mut self, total_bytes: usize) -> bool {
+    fn try_set_total(&mut self, total_bytes: usize) -> bool {
         let fits = self.permit.set(total_bytes.saturating_sub(FLOOR_BYTES));
         if fits {
             self.total_bytes = total_bytes;
@@ -87,7 +87,7 @@ impl Charges {
         if charges.is_empty() {
             self.by_address.remove(&client);
         }
-        self.set_total(self.total_bytes - charge.bytes);
+        self.try_set_total(self.total_bytes - charge.bytes);
         Some(charge)
     }
 
@@ -137,14 +137,19 @@ impl RequestMemory {
 
     /// Adds `bytes` to a connection's charge, evicting connections until the total fits. Returns
     /// false if this connection must close.
-    fn charge(&self, connection: &Arc<EvictableConnection>, bytes: usize, waker: &Waker) -> bool {
+    fn try_charge(
+        &self,
+        connection: &Arc<EvictableConnection>,
+        bytes: usize,
+        waker: &Waker,
+    ) -> bool {
         if bytes > self.unauthenticated_bytes_max {
             return false;
         }
         loop {
             let mut charges = lock(&self.charges);
             let total_bytes = charges.total_bytes.saturating_add(bytes);
-            if total_bytes <= self.unauthenticated_bytes_max && charges.set_total(total_bytes) {
+            if total_bytes <= self.unauthenticated_bytes_max && charges.try_set_total(total_bytes) {
                 charges.add(connection, bytes, waker);
                 return true;
             }
@@ -314,7 +319,7 @@ impl ConnectionMemory {
             }
             drop(slot);
             let added = lock(&self.usage).chargeable_bytes() - charged;
-            if added > 0 && !self.listener.charge(&connection, added, cx.waker()) {
+            if added > 0 && !self.listener.try_charge(&connection, added, cx.waker()) {
                 return Poll::Ready(None);
             }
             charged += added;

@@ -158,7 +158,8 @@ async fn dispatch(
     response
 }
 
-/// Exempts probes and administrative requests from the connection limit, and rejects all others.
+/// Handles a request on a connection that exceeds the connection limit. Allows health probes and
+/// administrative requests, and rejects any other request.
 fn check_connection_limit_exemption(
     connection: &OpenConnection,
     parts: &Parts,
@@ -216,8 +217,8 @@ async fn handle_request(
         }
         Route::WatchKey(path) => Box::pin(watch::watch_key(gateway, parts, path)).await,
         Route::Lock(operation, path) => {
-            // A request that waits for a lock must not count as in flight. Its backend calls are
-            // counted individually.
+            // Release the in-flight guard, because a request that waits for a lock must not count
+            // as in flight. Its backend calls are counted individually.
             drop(in_flight);
             Box::pin(locks::handle_lock_request(gateway, parts, operation, path)).await
         }
@@ -239,9 +240,9 @@ async fn handle_request(
         Route::Repair => repair::handle_repair(backend, parts).await,
         Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
-        Route::Health => Ok(plain_text_response("alive\n")),
+        Route::Health => Ok(build_plain_text_response("alive\n")),
         Route::Readiness => match backend.ready() {
-            Ok(()) => Ok(plain_text_response("ready\n")),
+            Ok(()) => Ok(build_plain_text_response("ready\n")),
             Err(reason) => Err(Problem::new(ProblemKind::NotReady, reason)),
         },
         Route::OpenApi => Ok(openapi::respond()),
@@ -249,7 +250,7 @@ async fn handle_request(
     }
 }
 
-fn plain_text_response(text: &'static str) -> HttpResponse {
+fn build_plain_text_response(text: &'static str) -> HttpResponse {
     render::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text)
 }
 

@@ -20,7 +20,7 @@ use super::response::{degraded, explain, fencing};
 use crate::shared::access::{RequestCredential, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::notify::{WatchAccount, WatchUsageTracker, cluster_client};
+use crate::shared::notify::{WatchAccount, WatchUsageTracker, new_cluster_client};
 use crate::shared::quotas::Quotas;
 use crate::shared::resource_pool::{ResourcePermit, ResourcePool};
 
@@ -96,7 +96,7 @@ impl ResponseMetadata {
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
-            watches: WatchRegistry::new(cluster_client(&backend)),
+            watches: WatchRegistry::new(new_cluster_client(&backend)),
             accounts: Arc::new(WatchUsageTracker::new(&limits)),
             backend: RestrictedBackend::new(backend, limits.new_request_pool()),
             body_pool: limits.new_body_pool(),
@@ -184,7 +184,8 @@ impl Gateway {
         let result = body::read(&parts.headers, &mut body, &self.limits, self.body_permit()).await;
         match (&result, &self.credential) {
             (Err(_), _) => discard_body(&parts.headers, body),
-            // Until now, only the compressed bytes were charged.
+            // Charge the decompressed size, because only the compressed bytes were charged during
+            // the transfer.
             (Ok((data, _)), Some(credential)) if parts.headers.contains_key(CONTENT_ENCODING) => {
                 self.quotas.charge_bytes(credential, data.len());
             }

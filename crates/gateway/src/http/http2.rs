@@ -234,8 +234,9 @@ impl HttpBody for TrackedBody {
     }
 }
 
-/// Serves a connection. If it is idle, or the client stops reading a response, for between
-/// `idle_max` and twice that time, closes it and returns `false`.
+/// Serves an HTTP/2 connection. Closes it and returns `false` if it stalls, which means that it is
+/// idle or that the client has stopped reading a response. A stall is detected after one to two
+/// times `idle_max`.
 pub(super) async fn serve<I, R, F>(
     stream: I,
     respond: R,

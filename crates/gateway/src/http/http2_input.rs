@@ -182,7 +182,8 @@ impl FrameScanner {
             && flags & Self::END_HEADERS != 0
     }
 
-    /// Consumes input. Returns the number of trailers and multi-frame header blocks that it starts.
+    /// Scans `input`, and returns how many hidden header blocks begin in it. A header block is
+    /// hidden (not reported by hyper) if it is a trailer or spans several frames.
     fn count_hidden_header_blocks(&mut self, mut input: &[u8]) -> usize {
         let mut count = 0;
         loop {

@@ -208,7 +208,8 @@ impl Serialize for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> HttpResponse {
-        // Strings, numbers and maps with string keys always serialise.
+        // Serialisation cannot fail: the document has only strings, numbers and maps with string
+        // keys.
         let body = serde_json::to_vec(&self).unwrap_or_default();
         let mut response = HttpResponse::new(Body::from(body));
         *response.status_mut() = self.status();

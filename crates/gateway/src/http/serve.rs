@@ -149,13 +149,14 @@ fn serve_connection(
             let version = request.version();
             async move {
                 let mut response = router.oneshot(request).await?;
-                // HTTP/2 has its own mechanism for announcing a shutdown.
+                // Announce the shutdown with `Connection: close`, except on HTTP/2, which has its
+                // own mechanism.
                 if *closing.borrow() && version < Version::HTTP_2 {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(CONNECTION, close);
                 }
-                // The router sets `Content-Length: 0` for an empty body, which is wrong for these
-                // statuses (RFC 9110, section 8.6).
+                // Remove the `Content-Length: 0` that the router sets for an empty body, because it
+                // is wrong for these statuses (RFC 9110, section 8.6).
                 if matches!(
                     response.status(),
                     StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED

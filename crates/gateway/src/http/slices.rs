@@ -48,6 +48,6 @@ where
             Some((Ok(slice), (body, rest, bytes_since_yield)))
         },
     );
-    // Some readers poll again after the end of the stream.
+    // Fuse the stream, because some readers poll it again after it has ended.
     slices.fuse()
 }

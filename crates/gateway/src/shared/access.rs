@@ -210,7 +210,8 @@ impl RestrictedBackend {
         if let Err(rejection) = self.authorize(&mut header, &request) {
             return Response::Rejected(rejection);
         }
-        // The node responds to status requests even if it is overloaded.
+        // Exempt status requests from the request limit, so that an overloaded node still responds
+        // to them.
         let is_status = matches!(
             request,
             Request::Status | Request::Layouts | Request::Describe
@@ -267,8 +268,8 @@ impl RestrictedBackend {
         None
     }
 
-    /// Starts the `wanted` fault injection experiment, or returns the current one. Like the cluster
-    /// status, this requires the `metrics` role.
+    /// Starts the fault injection experiment in `wanted`. If `wanted` is `None`, returns the
+    /// current experiment. Like the cluster status, this requires the `metrics` role.
     pub(crate) async fn experiment(
         &self,
         wanted: Option<Experiment>,

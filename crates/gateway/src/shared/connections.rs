@@ -163,8 +163,9 @@ impl OpenConnection {
         self.state().slot.amount() == 0
     }
 
-    /// Takes a slot if necessary, and charges it to the first credential that uses the connection.
-    /// If this returns false, reject the request and close the connection.
+    /// Takes a connection slot if the connection has none, and charges the slot to the first
+    /// credential that uses the connection. If this returns false, the caller must reject the
+    /// request and close the connection.
     pub(crate) fn claim_slot(&self, credential: Option<&Arc<str>>) -> bool {
         let mut state = self.state();
         let slot = &mut state.slot;
@@ -244,10 +245,10 @@ struct ProvisionalConnections {
 }
 
 impl ProvisionalConnections {
-    /// Adds a connection. If the list is half full, evicts the oldest connection of the address
-    /// that has the most. Returns false if the list is full because evicted connections have yet to
-    /// close.
-    fn add(&mut self, new: &Arc<OpenConnection>) -> bool {
+    /// Adds a connection. If the list is half full, evicts the oldest connection of the client
+    /// address with the most connections. Returns false if the list is full because evicted
+    /// connections are still closing.
+    fn try_add(&mut self, new: &Arc<OpenConnection>) -> bool {
         self.connections
             .retain(|weak| weak.upgrade().is_some_and(|open| open.is_provisional()));
         if self.connections.len() >= self.max {
@@ -337,12 +338,13 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
                 // requests.
                 tokio::task::yield_now().await;
             }
-            if !provisional.add(&open) {
+            if !provisional.try_add(&open) {
                 reject(stream, too_many);
                 continue;
             }
         }
-        // Nagle's algorithm would delay a small response until the previous one is acknowledged.
+        // Disable Nagle's algorithm, which would delay a small response until the previous one is
+        // acknowledged.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
@@ -383,7 +385,7 @@ fn write_and_shut_down(stream: TcpStream, text: &str) -> std::io::Result<usize> 
     let mut stream = stream.into_std()?;
     stream.write_all(text.as_bytes())?;
     stream.shutdown(Shutdown::Write)?;
-    // Closing a socket with unread bytes resets the connection, and the client might lose the
-    // response.
+    // Read the pending input, because closing a socket with unread bytes resets the connection, and
+    // the client might lose the response.
     stream.read(&mut [0; 4096])
 }

@@ -23,7 +23,7 @@ const UNREADY_TIME_MAX: Duration = Duration::from_secs(3);
 /// Wraps a backend in a client for the notification feeds. Its requests serve all of the frontend's
 /// clients, so they carry no token. Instead, the frontend checks the token of each client that
 /// receives notifications.
-pub(crate) fn cluster_client(backend: &Arc<dyn Backend>) -> Arc<ClusterClient> {
+pub(crate) fn new_cluster_client(backend: &Arc<dyn Backend>) -> Arc<ClusterClient> {
     let backend = Arc::clone(backend);
     ClusterClient::new(move |header, request| {
         let backend = Arc::clone(&backend);

@@ -148,9 +148,9 @@ impl Quotas {
             return;
         };
         let mut balances = self.lock();
-        // Refilling before the charge needs a clock read. Without it, the next refill may cancel
-        // out this charge, which is acceptable if the charge is less than a millisecond's worth of
-        // the rate.
+        // Fast path: apply a small charge without refilling the token bucket first, which saves a
+        // clock read. The next refill may cancel out the charge, but that loses less than a
+        // millisecond's worth of the rate.
         if (count as f64) < rate / 1_000.0
             && let Some(balance) = balances.get_mut(credential)
         {

@@ -97,7 +97,8 @@ struct PoolUsage {
     by_credential: Usage<Arc<str>>,
 }
 
-/// The usage per client, without entries for zero usage. The client `None` is not tracked.
+/// The usage per client. Clients with zero usage have no entry, and usage without a client (`None`)
+/// is not tracked.
 #[derive(Debug)]
 struct Usage<K>(BTreeMap<K, usize>);
 

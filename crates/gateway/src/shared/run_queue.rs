@@ -30,13 +30,14 @@ const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 const RECOVERY: Duration = Duration::from_secs(1);
 /// Requests are shed only while more than this many tasks are queued.
 const TASKS_WITHOUT_SHEDDING: usize = 64;
-/// While shedding, the queue serves its newest tasks first if fewer than this many
-/// [`InFlightGuard`]s exist (most requests hold two). Rejections thus use only spare time, and the
-/// requests that are served have barely waited.
+/// The in-flight threshold for LIFO order. While the queue is shedding and fewer than this many
+/// [`InFlightGuard`]s exist (most requests hold two), it serves its newest tasks first. Rejections
+/// then use only spare time, and served requests have waited only briefly.
 const IN_FLIGHT_MIN: usize = 128;
 /// One in this many turns always goes to the oldest task, so that every request gets a response.
 const OLDEST_EVERY: u64 = 4;
-/// A flow is shed only after this many late requests, so that its share is known.
+/// A flow is shed only after this many late requests, which is enough to estimate its share of the
+/// load.
 const LATE_REQUESTS_MIN: usize = 8;
 
 thread_local! {
@@ -87,9 +88,10 @@ struct LateRequestCounts {
 }
 
 impl LateRequestCounts {
-    /// Counts a late request. Returns whether its flow has at least the mean count. A proxy's
-    /// connections carry several flows, so a light flow may also have late requests.
-    fn count(&mut self, now: Instant, flow: Flow) -> bool {
+    /// Counts a late request. Returns whether its flow is among the busiest, with at least the mean
+    /// number of late requests. Lateness alone does not show this, because a proxy's connections
+    /// carry both light and heavy flows.
+    fn record_and_check_busiest(&mut self, now: Instant, flow: Flow) -> bool {
         if self.halved_at.is_none_or(|at| now - at > RECOVERY) {
             self.halved_at = Some(now);
             self.by_flow.values_mut().for_each(|count| *count /= 2);
@@ -223,8 +225,8 @@ impl QueueState {
         self.sheds_until.is_some_and(|until| now < until)
     }
 
-    /// Dequeues the next task of a class: normally the oldest, but mostly the newest while
-    /// shedding.
+    /// Dequeues the next task of a class, normally the oldest. While the queue is shedding, most
+    /// turns go to the newest task instead.
     fn pop(&mut self, now: Instant, class: SchedulingClass) -> Option<Waiter> {
         if !class.has_begun && self.is_shedding(now) && self.begun < IN_FLIGHT_MIN {
             self.turns += 1;
@@ -237,7 +239,7 @@ impl QueueState {
 
     /// Counts a late request, and decides whether it is shed.
     fn should_shed_late_request(&mut self, now: Instant, flow: Flow) -> bool {
-        let is_busiest = self.late.count(now, flow);
+        let is_busiest = self.late.record_and_check_busiest(now, flow);
         let is_standing = self
             .waiting_since
             .is_some_and(|at| now - at > BURST_TIME_MAX);

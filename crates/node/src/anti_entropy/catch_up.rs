@@ -116,7 +116,8 @@ impl AntiEntropy {
             .filter(|node| local_region < cx.region_of(*node))
             .collect();
         self.schedule_comparisons(cx, |vnode, peer| {
-            // A bootstrapping or recovering vnode needs exchanges with every replica.
+            // Select a bootstrapping or recovering vnode even if it was not chosen, because it
+            // needs exchanges with every replica.
             (others.contains(&peer) && incomplete.binary_search(&vnode).is_ok())
                 || (targets.contains(&peer) && chosen.binary_search(&vnode).is_ok())
         });
@@ -133,7 +134,7 @@ impl AntiEntropy {
         if cx.is_in_own_region(from) {
             return;
         }
-        // Bootstrapping replicas initiate their own exchanges.
+        // Skip bootstrapping replicas, because they initiate their own exchanges.
         let others: Vec<NodeId> = cx
             .reachable_region_replicas(vnode)
             .filter(|node| *node != cx.config.me && !cx.is_new_on(vnode, *node))

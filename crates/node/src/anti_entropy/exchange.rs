@@ -52,11 +52,13 @@ const PARTS_SLICES_MAX: usize = 4;
 pub(crate) const TOMBSTONES_PER_PAGE: usize = 64;
 /// The maximum size of the records in one message. A single record may be larger.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// An exchange is interrupted if this many keys of dropped buckets differ. One replica has then
-/// purged the vnode, and the other has not. Purging these keys costs much less than listing them.
+/// An exchange is interrupted if this many keys of dropped buckets differ, which means that only
+/// one replica has purged those buckets so far. Waiting for the other replica's purge costs much
+/// less than listing the keys.
 const DROPPED_KEYS_MAX: usize = 256;
-/// Replicas that have not been in sync for this long list the keys of dropped buckets anyway. A
-/// purge may have failed on corrupt data, and must not block their exchanges permanently.
+/// If two replicas have not been in sync for this long, their exchange stops waiting for a purge
+/// and lists the keys of dropped buckets. A purge that failed on corrupt data must not block
+/// exchanges permanently.
 const PURGE_AWAITED_MAX: Duration = Duration::from_secs(3600);
 
 /// An exchange in progress. A node has at most one per vnode.
@@ -71,8 +73,8 @@ pub(crate) struct Exchange {
     /// Whether this node adopts the dots that the peer had seen, because the vnode is recovering or
     /// bootstrapping.
     pub(crate) adopts: bool,
-    /// The dots that the other replica had seen when the exchange began, if this node adopts them,
-    /// or needs them to forget residual tombstones.
+    /// The dots that the peer had seen when the exchange began. Set only if this node will adopt
+    /// these dots, or needs them to drop residual tombstones.
     pub(crate) seen: Option<DotSet>,
     /// Whether the vnode is linearizable, and the other replica was intact when the exchange began.
     is_peer_intact: bool,
@@ -84,16 +86,16 @@ pub(crate) struct Exchange {
     tombstones_requested: bool,
     /// The cursor for the next page of the peer's tombstones, or `None` after the last page.
     tombstones_from: Option<Bytes>,
-    /// The peer's tombstones that cannot be merged until the whole records of their keys are.
+    /// The peer's tombstones that must wait until the full records of their keys have been merged.
     pub(crate) removed: BTreeMap<(BucketId, Bytes), DotSet>,
     /// Whether this node hands over the vnode, and ignores what the other replica returns.
     pub(crate) is_final_sync: bool,
     /// In a final sync, the cursor for the next page of local tombstones, if any remain.
     pub(crate) unsent_tombstones: Option<Vec<u8>>,
-    /// Whether the exchange must be repeated because it leaves some records divergent. This happens
-    /// if a record was unreadable, or if this vnode has lost state and the peer rejected some of
-    /// its values. Those may have been deleted since, and need a missing-value check first (rule
-    /// R3).
+    /// Whether the exchange must be repeated because it leaves some records divergent. There are
+    /// two causes: a record was unreadable, or the peer rejected values from this vnode after it
+    /// lost state. Rejected values may have been deleted, and need a missing-value check first
+    /// (rule R3).
     pub(crate) must_repeat: bool,
     /// Whether an on-demand repair is waiting for this exchange.
     pub(crate) demanded: bool,
@@ -393,8 +395,8 @@ impl AntiEntropy {
         let mut bytes = 0;
         while let Some((bucket, key)) = exchange.keys.pop_first() {
             if cx.buckets.is_unknown_generation(bucket) {
-                // The peer has data for a bucket generation that is unknown here, so it also has
-                // the bucket's entry.
+                // Request the peer's bucket table. The peer has data for a bucket generation that
+                // is unknown here, so it must have the bucket's entry.
                 cx.request_bucket_table(peer);
                 return self.interrupt_exchange(
                     cx,
@@ -413,7 +415,8 @@ impl AntiEntropy {
                 continue;
             }
             let Ok(record) = cx.replica.load_record(vnode, bucket, &key) else {
-                // Loading the record has already marked it for repair if it is corrupt.
+                // Skip the unreadable key and repeat the exchange later. If the record is corrupt,
+                // `load_record` has marked it for repair.
                 exchange.must_repeat = true;
                 continue;
             };
@@ -560,7 +563,7 @@ impl AntiEntropy {
             cx.freshness
                 .record_exchange_with_intact(vnode, peer, exchange.began);
         }
-        cx.count_exchange(vnode, peer);
+        cx.record_recovery_exchange(vnode, peer);
         // Clear the stream cursor, or a later stream would start in the middle.
         if cx.replica.is_complete(vnode) && cx.replica.stream_position(vnode).is_some() {
             let _ = cx.replica.end_stream(vnode);
@@ -607,8 +610,8 @@ impl AntiEntropy {
             vnode = cx.vnode_name(vnode),
             peer = cx.name_of(peer)
         );
-        // An on-demand repair may include replicas of a retired layout, which would reject every
-        // retry.
+        // Retry only if both nodes are still replicas. An on-demand repair may include replicas of
+        // a retired layout, which would reject every retry.
         if cx.is_replica(vnode) && cx.primaries(vnode).contains(&peer) {
             self.queue_retry(now, (vnode, peer));
         }
@@ -620,8 +623,8 @@ impl AntiEntropy {
     }
 }
 
-/// Whether this replica may lack most keys, judging by a request in which it lacked three quarters
-/// of a full batch.
+/// Guesses whether this replica lacks most of the vnode's keys. True if it lacked three quarters of
+/// the keys in `sent`, a full batch.
 fn lacks_most_keys(sent: &[KeyRecord]) -> bool {
     let missing = sent.iter().filter(|entry| entry.record.is_empty()).count();
     4 * missing >= 3 * MAINTENANCE_KEYS_MAX

@@ -45,7 +45,7 @@ impl AntiEntropy {
                 if remains_replica || !placement.is_replica(vnode, me) {
                     continue;
                 }
-                // A vnode that was never bootstrapped has served no reads.
+                // Skip a vnode that never finished its bootstrap, because it has served no reads.
                 if cx.is_bootstrapping(vnode) {
                     continue;
                 }
@@ -55,15 +55,16 @@ impl AntiEntropy {
         }
     }
 
-    /// Whether this node has handed over each outgoing vnode to a majority of its new replicas,
-    /// from which the others get the data. Requiring all of them would let one full disk block the
-    /// layout change that is meant to relieve it. With one or two replicas, that can still happen.
+    /// Whether this node has handed over each outgoing vnode to a majority of its new replicas. The
+    /// remaining replicas get the data from that majority. Requiring all replicas would let one
+    /// full disk block the layout change that is meant to relieve it. With only one or two
+    /// replicas, a full disk can still block the change.
     pub(crate) fn is_final_sync_done(&self, cx: &NodeContext) -> bool {
         if self.final_syncs.is_empty() {
             return true;
         }
-        // A keyspace's last bucket may have been dropped since the final sync began. Nodes that
-        // have restarted since then reject exchanges for that keyspace.
+        // Ignore keyspaces whose last bucket was dropped after the final sync began. Nodes that
+        // have restarted since the drop reject exchanges for such a keyspace.
         let in_use = cx.vnodes_in_use();
         let mut missing: SmallMap<VnodeId, usize> = SmallMap::new();
         for (vnode, _) in self
@@ -119,9 +120,9 @@ impl AntiEntropy {
 }
 
 impl Exchange {
-    /// Queues the keys whose tombstones the peer did not fully confirm. It needs their whole
-    /// records, because it lacks the replacing values. Returns false if the reply does not match
-    /// the request.
+    /// Queues the keys whose tombstones the peer did not fully confirm. The peer needs their full
+    /// records, because it lacks the values that replaced the deleted ones. Returns false if the
+    /// reply does not match the request.
     pub(crate) fn queue_unconfirmed_keys(
         &mut self,
         sent: &[KeyTombstones],

@@ -57,15 +57,15 @@ const EXCHANGES_MAX: usize = 256;
 const PER_PEER_MAX: usize = 48;
 /// The delay before retrying an interrupted exchange.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The assumed size of a record that this node lacks, until it has received some and knows their
-/// average size.
+/// The assumed size of a record that this node is missing, in bytes. It is used until the node has
+/// measured the average size of the records that it receives.
 const RECORD_BYTES: u64 = 64 * 1024;
 /// The maximum burst of unused budget, expressed as its refill time. If this were less than a round
 /// trip, a node that waits for responses could not use its whole budget.
 const BUDGET_SAVED_MAX: Duration = Duration::from_millis(250);
-/// New exchanges may begin this long before the budget has refilled, because their first requests
-/// are small. Otherwise two replicas would wait for all other exchanges' data just to learn that
-/// they are in sync.
+/// A new exchange may begin this long before the byte budget has refilled, because its first
+/// requests are small. Otherwise two replicas that are in sync would have to wait behind the data
+/// transfers of all other exchanges.
 const BEGIN_EARLIER: Duration = Duration::from_millis(500);
 /// The maximum size of the pending responses from one peer, expressed as budget refill time. With a
 /// higher limit, most responses of a slow peer would time out and be sent again, which would also
@@ -179,7 +179,8 @@ impl AntiEntropy {
 
     /// Stores a running exchange until a response, a merge job or a timer resumes it.
     pub(crate) fn store_exchange(&mut self, exchange: Exchange) {
-        // A recovering vnode adopts the dots of only one peer at a time.
+        // Allow only one exchange per vnode, because a recovering vnode adopts the dots of one peer
+        // at a time.
         let previous = self.in_progress.insert(exchange.vnode, exchange);
         assert!(
             previous.is_none(),
@@ -248,8 +249,8 @@ impl AntiEntropy {
         self.retry_at = self.retry_at.min(now);
     }
 
-    /// Queues an urgent exchange. `differs` is whether the roots are known to differ. If not, the
-    /// exchange has another cause, and is not routine.
+    /// Queues an urgent exchange. `differs` is true if the root hashes are known to differ. If it
+    /// is false, the exchange has another cause and does not count as routine.
     pub(crate) fn queue_exchange(&mut self, pair: VnodePeer, differs: bool) {
         if !differs {
             self.routine.remove(pair);
@@ -513,14 +514,15 @@ impl AntiEntropy {
         for exchange in in_progress.values() {
             *with_peer.entry(exchange.peer).or_default() += 1;
         }
-        // While the scheduler defers background work, many concurrent exchanges would time out.
+        // Run only one routine exchange at a time while the scheduler defers background work,
+        // because many concurrent exchanges would time out.
         let routine_waits = cx.scheduler.is_deferring(cx.now)
             && in_progress.values().any(|exchange| exchange.is_routine);
         let is_available =
             |peer: NodeId| cx.is_up(peer) && with_peer.get(&peer).is_none_or(|n| *n < PER_PEER_MAX);
         queue.find(first, is_available, |(vnode, peer)| {
-            // Replicas differ until each has merged the log, and an exchange would resend the log's
-            // records.
+            // Also defer a routine exchange while the vnode's Paxos log is slow. Replicas differ
+            // until each has merged the log, and an exchange would resend the log's records.
             let is_deferred = (routine_waits || cx.replica.has_slow_log(vnode))
                 && self.routine.contains((vnode, peer));
             !is_deferred && !cx.is_paused(vnode) && !in_progress.contains_key(&vnode)

@@ -177,7 +177,8 @@ impl AntiEntropy {
             demand.vnode == exchange.vnode && demand.left.front() == Some(&exchange.peer)
         });
         if let Some(demand) = demand {
-            // A peer with a full disk responds to a bootstrapping node without storing its records.
+            // Warn that the repair may be incomplete if the peer's disk is full. Such a peer
+            // responds to a bootstrapping node without storing the records that it receives.
             let is_full = cx
                 .peers
                 .get(&exchange.peer)
@@ -194,8 +195,8 @@ impl AntiEntropy {
         self.reply_to_finished_repairs(cx);
     }
 
-    /// Records that this node and `peer` both have all the data that either had for `vnode` at
-    /// `began`.
+    /// Records that this node and `peer` are in sync: each has all data of `vnode` that the other
+    /// had at the time `began`.
     pub(crate) fn record_in_sync(
         &mut self,
         cx: &mut NodeContext,

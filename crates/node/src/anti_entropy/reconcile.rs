@@ -37,7 +37,7 @@ impl AntiEntropy {
         self.store_exchange(exchange);
     }
 
-    pub(crate) fn compares_tombstones(&self, vnode: VnodeId) -> bool {
+    pub(crate) fn is_comparing_tombstones(&self, vnode: VnodeId) -> bool {
         let step = self.in_progress.get(&vnode).map(|exchange| &exchange.step);
         matches!(step, Some(ExchangePhase::CompareTombstones(_)))
     }
@@ -147,7 +147,9 @@ impl AntiEntropy {
             }
             match merged {
                 Ok((local, changed)) => {
-                    // If a value has to wait for a missing-value check, the replicas are not equal.
+                    // Discard the peer's seen dots if this replica rejected one of the peer's
+                    // values. The replicas still differ until that value has had its missing-value
+                    // check.
                     if !exchange.adopts
                         && exchange.seen.is_some()
                         && let (Ok(remote), Ok(local)) = (decode(&remote.record), decode(&local))

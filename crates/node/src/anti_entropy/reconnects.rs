@@ -46,8 +46,8 @@ impl ReconnectedPairs {
             .count()
     }
 
-    /// Whether a vnode has yet to sync with any reachable replica in its own region, or with at
-    /// least one in each remote region.
+    /// Whether a vnode is still catching up. It has caught up once it has synced with every
+    /// reachable replica in its own region, and with at least one replica in each remote region.
     fn is_catching_up(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
         let mut is_region_pending: BTreeMap<&str, bool> = BTreeMap::new();
         for peer in cx.primaries(vnode) {

@@ -43,8 +43,8 @@ struct RootComparison {
 }
 
 impl RootComparisonTable {
-    /// Queues the `pairs` that match `is_selected`. Pairs that were already queued remain so only
-    /// if they are in `pairs`.
+    /// Queues the `pairs` that match `is_selected`, and drops previously queued pairs that are not
+    /// in `pairs`.
     pub(crate) fn queue_all(
         &mut self,
         mut pairs: BTreeSet<(VnodeId, NodeId)>,

@@ -46,7 +46,8 @@ impl StreamState {
     }
 }
 
-/// Totals over all streams since this node's vnodes began waiting for streams.
+/// Statistics of all incoming streams, accumulated since the first local vnode began waiting for a
+/// stream.
 #[derive(Debug, Default)]
 pub(crate) struct StreamingStats {
     streams: u64,
@@ -74,7 +75,8 @@ impl Exchange {
         self.has_tried_stream = true;
         cx.replica.set_peer_seen(self.vnode, None);
         let position = cx.replica.stream_position(self.vnode);
-        // An interrupted stream may already have transferred more than half of the keys.
+        // A new stream requires a sender with more than twice the local key count. A resumed stream
+        // requires only more keys, because it may have transferred over half of them.
         let factor = if position.is_some() { 1 } else { 2 };
         self.stream = Some(StreamState {
             next: Some(position.unwrap_or_default()),
@@ -86,9 +88,9 @@ impl Exchange {
 }
 
 impl AntiEntropy {
-    /// Whether to reject a request from a peer's exchange, because it would send this node all keys
-    /// in parallel with a stream.
-    pub(crate) fn rejects_during_stream(
+    /// Whether to reject a peer's anti-entropy request because the vnode is being filled by a
+    /// stream. The exchange would transfer the same keys as the stream.
+    pub(crate) fn should_reject_during_stream(
         &self,
         cx: &NodeContext,
         request: &MaintenanceRequest,
@@ -98,17 +100,17 @@ impl AntiEntropy {
             | MaintenanceRequest::Reconcile(ReconcileRequest { vnode, .. }) => {
                 (*vnode, self.awaits_stream(cx, *vnode))
             }
-            // During a stream, the dot clock has a gap for most keys, so the response would be
-            // large. Before its stream begins, a vnode must respond, or two such vnodes would wait
-            // for each other.
+            // Reject a request for the seen dots during a stream, when the dot clock has a gap for
+            // most keys and the response would be large. Do not reject it before the stream begins,
+            // because two vnodes that both await a stream would then wait for each other.
             MaintenanceRequest::Root(RootRequest {
                 vnode, seen: true, ..
             }) => (*vnode, self.is_streaming(*vnode)),
             _ => return false,
         };
-        // Only recovering replicas begin exchanges with a bootstrapping vnode. They must not wait
-        // for it, because an operator may pause its bootstrap. A stream to a nearly full disk may
-        // never end.
+        // A bootstrapping vnode never rejects, because an operator may pause its bootstrap, and the
+        // requester is always a recovering replica that must not wait. Nor does a node with a
+        // nearly full disk, because its stream may never end.
         is_busy && !cx.is_bootstrapping(vnode) && !cx.replica.is_full()
     }
 
@@ -157,7 +159,8 @@ impl AntiEntropy {
         let reply = |page| ReplicaReply::Maintenance(Box::new(MaintenanceReply::Stream(page)));
         let vnode = request.vnode;
         let keys = local_key_count(cx, request.vnode);
-        // A vnode that is itself still being filled would end the stream too early.
+        // Decline if this vnode has too few keys. Also decline if it awaits a stream itself,
+        // because it would end the outgoing stream too early.
         if keys < request.keys_min || (request.keys_min > 0 && self.awaits_stream(cx, vnode)) {
             return reply(None);
         }
@@ -203,8 +206,9 @@ impl AntiEntropy {
             return self.store_exchange(exchange);
         }
         exchange.step = ExchangePhase::Page;
-        // The first request may be declined, and then costs nothing. Within a region, budget is
-        // reserved for it anyway, or the first pages of all streams would arrive in one burst.
+        // Reserve budget for the page. The first request may be declined at no cost, so it reserves
+        // budget only within a region, where the first pages of all streams would otherwise arrive
+        // in one burst.
         if has_begun || exchange.is_streaming_within_region(cx) {
             self.reserve_budget(cx, &mut exchange, PAGE_BYTES_MAX as u64);
         }
@@ -291,7 +295,7 @@ impl AntiEntropy {
             && let Some(received) = stream.records.pop_front()
         {
             units = units.saturating_sub(KEY_UNITS + cost(&received.record));
-            // The sender may not know yet that the bucket was dropped.
+            // Skip the records of dropped buckets. The sender may not have learned of the drop.
             if cx.is_accessible(received.bucket, vnode.keyspace) {
                 records.push(received);
             }

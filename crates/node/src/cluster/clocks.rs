@@ -186,7 +186,7 @@ impl ClockSkewMonitor {
         }
         let mut voters = &up | &self.majority;
         let mut vote = self.vote(own, &voters, skew_limit);
-        if vote == ClockVote::Tied && self.awaits_majority(own, &up, skew_limit) {
+        if vote == ClockVote::Tied && self.is_outvoted_by_down_peers(own, &up, skew_limit) {
             vote = ClockVote::Outvoted;
         } else if vote == ClockVote::Tied {
             // Repeat the vote among the reachable nodes, so that down nodes cannot cause a tie.
@@ -209,7 +209,8 @@ impl ClockSkewMonitor {
                 ClockState::Skewed(own - before)
             }
             Some(_) => ClockState::Synchronized,
-            // The only peer disagreed and is now down. One of two nodes is not a majority.
+            // Trust the local clock if the only peer disagreed and is now down, because one of two
+            // nodes is not a majority.
             None if peers == 1 && !self.others.is_empty() => ClockState::Synchronized,
             None => ClockState::Unchecked,
         };
@@ -232,9 +233,14 @@ impl ClockSkewMonitor {
         self.majority = voters;
     }
 
-    /// Whether this node is outvoted, and all members of the outvoting majority that still
-    /// contradict its clock `own` are down. The clocks of all nodes in `up` must be known.
-    fn awaits_majority(&self, own: i64, up: &BTreeSet<NodeId>, skew_limit: Duration) -> bool {
+    /// Whether this node is outvoted, and every peer in the outvoting majority that still
+    /// contradicts the local clock `own` is down. The clocks of all nodes in `up` must be known.
+    fn is_outvoted_by_down_peers(
+        &self,
+        own: i64,
+        up: &BTreeSet<NodeId>,
+        skew_limit: Duration,
+    ) -> bool {
         let reachable = self.majority.intersection(up);
         let mut clocks = reachable.filter_map(|node| self.others.get(node));
         self.is_outvoted
@@ -260,8 +266,8 @@ impl ClockSkewMonitor {
         ClockVote::tally(against, 1 + voters.len())
     }
 
-    /// How far `own` is ahead of the two medians of itself and the known clocks of `nodes`, in
-    /// milliseconds. The nearer median comes first.
+    /// Returns how far `own` is ahead of the lower and upper median, in milliseconds, with the
+    /// nearer median first. The medians are taken over `own` and the known clocks of `nodes`.
     fn offsets_from_medians(&self, own: i64, nodes: &BTreeSet<NodeId>) -> [i64; 2] {
         let others = nodes.iter().filter_map(|node| self.others.get(node));
         let mut all: Vec<i64> = others.copied().chain([own]).collect();

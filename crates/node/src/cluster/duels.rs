@@ -45,7 +45,7 @@ impl DuelTracker {
         backoff.unreachable = unreachable;
     }
 
-    /// Whether the vnode's minimum backoff period has yet to elapse.
+    /// Whether the vnode's minimum backoff period is still running.
     pub(crate) fn is_backing_off(&self, vnode: VnodeId, now: Time) -> bool {
         self.backoffs
             .get(&vnode)

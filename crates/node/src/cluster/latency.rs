@@ -38,8 +38,8 @@ const STALE_AFTER: Duration = Duration::from_secs(1);
 /// A timed request without a response counts as lost after this time, and another one is timed.
 const TIMING_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this long without a new request, outstanding responses expire, as do estimates that probes
-/// do not renew. The next request then tries the node again, and may have to wait for it. That must
-/// be rare, because the request may be a write, and writes are not hedged.
+/// do not renew. The next request then tries the node again, and may be delayed if the node is
+/// still slow. Such delays must be rare, because writes are not hedged.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// A node is *slow* if its mean is more than `SLOW_FACTOR` times the best mean plus
 /// `SLOW_SLACK_US`. Slow nodes rank after responsive ones, even if they are closer. Below this
@@ -263,9 +263,9 @@ impl PeerStats {
             | ReplicaReply::Merged { .. } => {
                 self.on_response(now, id, None);
             }
-            // The node has too many long-running jobs, such as listing scans, or a disk write
-            // backlog. A rejected scan says nothing about reads and writes. A rejected write counts
-            // as unanswered, so a node with a slow disk soon ranks last.
+            // Ignore an overload rejection, which means too many long-running jobs or a disk write
+            // backlog. A rejected scan says nothing about read and write latency. A rejected write
+            // remains outstanding, so a node with a slow disk soon ranks last.
             ReplicaReply::Rejected(Rejection::Overloaded) => {}
             ReplicaReply::Rejected(rejection) => self.on_response(now, id, Some(rejection)),
             _ => {}

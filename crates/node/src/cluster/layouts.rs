@@ -147,8 +147,8 @@ impl LayoutView {
                 return Err(LayoutValidationError::Split(version));
             }
         }
-        // The node with the older current layout has missed a retirement, but it may still know a
-        // newer layout.
+        // Start from the view with the newer current layout. The other view has missed a
+        // retirement, but may still contribute a newer layout.
         let (ahead, behind) = if received.current.version() > local.current.version() {
             (received, local)
         } else {
@@ -214,8 +214,8 @@ impl LayoutView {
         if is_bootstrapped && is_new {
             change.bootstrapped.insert(me);
         }
-        // Check `self`, which excludes the bootstrap recorded above. If that bootstrap completes
-        // the layout change, this node has yet to hand over its data.
+        // Record the final sync only if the change was complete before this call. If the bootstrap
+        // recorded above completes it, this node must still hand over its data.
         if self.is_change_complete() && is_final_sync_done {
             change.final_sync_done.insert(me);
         }
@@ -343,8 +343,8 @@ impl LayoutView {
 }
 
 /// Validates and loads the `stored` layouts. On first start there are none, and the driver's
-/// `given` layout is used. That must be the cluster's first layout, or a later one without this
-/// node. Otherwise the node would assume that it already holds its data.
+/// `given` layout is used. `given` must be the cluster's first layout, or a later one without this
+/// node. Otherwise, the node would assume that it holds data that it never copied.
 ///
 /// # Errors
 /// Fails if the stored layouts are invalid or belong to another cluster, or if `given` must not be
@@ -554,7 +554,7 @@ mod tests {
         assert_eq!((merged.version(), merged.read_layout().version()), (3, 2));
         assert!(!merged.may_read(1) && merged.is_live(1));
         assert_eq!(bootstrapped.merged_with(all.known()), Ok(merged.clone()));
-        // Some nodes may have seen the first layout retire.
+        // Merge with a node that has seen the first layout retire.
         let retired = bootstrapped
             .merged_with(&with_progress(&bootstrapped, &[], &[0, 1, 2, 3]))
             .expect("consistent");

@@ -63,10 +63,11 @@ struct TopologyView {
 }
 
 impl TopologyView {
-    /// Whether `node` belongs in the replica lists. If this node learns that it was declared dead,
-    /// it continues as a replica until the layout change ends, but marks itself as dead, because
-    /// the other nodes do not rely on it. If the surviving nodes are not a majority, its own
-    /// responses do not count either.
+    /// Whether `node` belongs in the replica lists: it is not declared dead, or it is this node.
+    ///
+    /// A node that learns that it was declared dead continues as a replica until the layout change
+    /// ends. It marks itself as dead, because the other nodes do not rely on it. If the surviving
+    /// nodes are not a majority, its own responses do not count towards quorums.
     fn is_alive_or_local(&self, node: NodeId) -> bool {
         node == self.me || !self.layouts.is_dead(node)
     }
@@ -238,8 +239,8 @@ impl Placement {
         entry.by_layout.last().unwrap_or(&entry.replicas)
     }
 
-    /// Whether `nodes` together hold every write that a majority of the replicas acknowledged in
-    /// any live layout, and every write that only a majority of this node's region acknowledged.
+    /// Whether `nodes` together hold every acknowledged write. This covers writes acknowledged by a
+    /// majority of the replicas in any live layout, or by a majority in this node's region alone.
     /// The local node `me` does not count, because it may have lost its data.
     ///
     /// A layout's dead replicas are not required once reads use a later layout. Otherwise the old
@@ -387,8 +388,9 @@ impl Placement {
         Ok(())
     }
 
-    /// Like [`Placement::check_readable`], but also rejects if the last replicas are leaving. They
-    /// may have agreed to retire their layout before they learned of the bucket.
+    /// Like [`Placement::check_readable`], but also fails if the bucket's last replicas are leaving
+    /// the cluster. Those replicas may have agreed to retire their layout before they learned of
+    /// the bucket.
     pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Rejection> {
         if self.coverage == KeyspaceCoverage::LastRegionRetiring {
             return Err(Rejection::NoReplicas(format!(

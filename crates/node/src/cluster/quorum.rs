@@ -155,7 +155,7 @@ impl QuorumSpec {
             Quorum::All => vec![any_of(replicas.len())],
             Quorum::Local => {
                 let group = majority_in(region);
-                // An empty group means that the bucket has no replicas in this region, or none yet.
+                // Fall back to a majority of all replicas if the bucket has none in this region.
                 vec![if group.members.is_empty() {
                     majority
                 } else {

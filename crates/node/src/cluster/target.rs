@@ -16,8 +16,8 @@ pub(crate) struct KeyTarget {
     pub(crate) id: BucketId,
     pub(crate) vnode: VnodeId,
     pub(crate) policy: Arc<BucketPolicy>,
-    /// The node that received the request, if its local quorums refer to that node's region instead
-    /// of this node's.
+    /// The node that received the client's request. Set only if the request's local quorums refer
+    /// to that node's region instead of this node's region.
     pub(crate) origin: Option<RemoteOrigin>,
     /// The remote home regions (regions that host the key's write owner) in which the request needs
     /// a majority. Set only for non-consensus requests with one write owner for all regions. See

@@ -33,10 +33,10 @@ impl NodeContext {
             return Some((waiter, ReplicaReply::Rejected(rejection)));
         }
         let merged = self.buckets.entry(&entry.name);
-        // The merge may have kept an update that the coordinator has missed. Return it, so that the
-        // coordinator retries and responds with the merged properties. Other differences, such as
-        // superseded generations, need no retry. Neither does a creation, drop or clear: a retried
-        // clear would begin another generation, which could overtake a concurrent drop.
+        // If the merged entry contains an update that the coordinator has missed, return the entry,
+        // so that the coordinator retries with the merged properties. Other differences, such as
+        // superseded generations, need no retry. A creation, drop or clear is not retried either: a
+        // retried clear would begin another generation, which could overtake a concurrent drop.
         let begins_generation = entry.version == 0;
         if !begins_generation && !merged.is_same_version(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(merged))));
@@ -161,7 +161,7 @@ impl NodeContext {
     }
 
     /// Builds the reply to a bucket table request. It omits the table if the digests are equal.
-    pub(crate) fn bucket_table_reply(&self, request: &BucketsRequest) -> ReplicaReply {
+    pub(crate) fn build_bucket_table_reply(&self, request: &BucketsRequest) -> ReplicaReply {
         ReplicaReply::Buckets(
             (request.digest != self.buckets.digest()).then(|| self.buckets.entries()),
         )

@@ -28,8 +28,8 @@ impl NodeContext {
     /// Returns whether this node's wall clock is synchronized with its peers.
     pub(crate) fn clock_state(&self) -> ClockState {
         match self.clocks.state(self.clock_reporter_count() > 1) {
-            // A single node has no other clock to compare with, so its own is trusted. This remains
-            // true while the first other nodes join, until their clocks contradict it.
+            // Trust the clock of a single node, which has no other clock to compare with. Keep
+            // trusting it while the first other nodes join, unless their clocks disagree.
             ClockState::Unchecked if self.is_only_member() => ClockState::Synchronized,
             state => state,
         }
@@ -40,8 +40,7 @@ impl NodeContext {
         matches!(self.layouts.current().nodes(), [only] if only.id == self.config.me)
     }
 
-    /// Loads the persisted set of nodes, if any, whose wall clocks formed a majority against this
-    /// node's clock before the restart.
+    /// Loads the nodes whose wall clocks outvoted this node's clock before the restart, if any.
     pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
         self.stored_outvoted_by = self.replica.outvoted_by()?;
         let mut majority = self.stored_outvoted_by.clone();
@@ -173,14 +172,14 @@ impl NodeContext {
             ClockState::Skewed(ahead_ms) => {
                 let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
                 let span = format_seconds(ahead_ms.unsigned_abs() / 1_000);
-                let others = self.contradicting_clocks();
+                let others = self.describe_disagreeing_clocks();
                 Some(format!("{name}'s clock is {span} {direction} {others}"))
             }
         }
     }
 
     /// Describes the clocks that disagree with this node's clock.
-    fn contradicting_clocks(&self) -> String {
+    fn describe_disagreeing_clocks(&self) -> String {
         let disagreeing_peers = self.clocks.disagreeing_peers();
         if self.clocks.outvoted_by().is_some() {
             if disagreeing_peers.iter().all(|node| self.is_up(*node)) {

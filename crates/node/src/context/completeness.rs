@@ -6,7 +6,7 @@
 //! confirms no tombstones for garbage collection. It becomes complete through full anti-entropy
 //! exchanges with enough other replicas, and adopts their vector clocks.
 //!
-//! `anti_entropy` runs the exchanges, and reports each one through `count_exchange`.
+//! `anti_entropy` runs the exchanges, and reports each one through `record_recovery_exchange`.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,8 @@ impl NodeContext {
 
     /// Returns the state of a local vnode.
     pub(crate) fn vnode_state(&self, vnode: VnodeId) -> VnodeState {
-        // A vnode has forgotten no vote if its layout change began after the node's recovery.
+        // A new vnode remembers all its Paxos votes if the layout change that assigned it began
+        // after this node's vote recovery.
         let current = self.layouts.current().version();
         let remembers_votes = self
             .amnesia_up_to()
@@ -64,7 +65,7 @@ impl NodeContext {
 
     /// Records a completed exchange with another replica. Both nodes must have persisted the latest
     /// layout before the exchange began.
-    pub(crate) fn count_exchange(&mut self, vnode: VnodeId, peer: NodeId) {
+    pub(crate) fn record_recovery_exchange(&mut self, vnode: VnodeId, peer: NodeId) {
         self.freshness.add_recovery_peer(vnode, peer);
         self.complete_if_caught_up(vnode);
     }
@@ -96,16 +97,17 @@ impl NodeContext {
             }
         }
         if self.is_new_on(vnode, me) {
-            // If the latest layout takes the vnode away again, it remains incomplete, because it
-            // does not know which values were deleted.
+            // A new vnode that the latest layout removes from this node again stays incomplete,
+            // because it does not know which values were deleted.
             return self.is_in_latest_layout(vnode) && self.missing_sources(vnode).is_empty();
         }
         let placement = self.buckets.placement(vnode.keyspace);
         placement.is_some_and(|p| p.covers_acknowledged_writes(vnode.partition, me, exchanged))
     }
 
-    /// The replicas of older layouts with which a vnode still has to complete an exchange for the
-    /// latest layout. A vnode that this node holds in both layouts needs these exchanges too.
+    /// Returns the replicas of older layouts with which a vnode must still complete an exchange to
+    /// bootstrap the latest layout. This also applies to a vnode that this node holds in both
+    /// layouts.
     pub(crate) fn missing_sources(&self, vnode: VnodeId) -> BTreeSet<NodeId> {
         let me = self.config.me;
         let change = self.layouts.change();
@@ -131,7 +133,7 @@ impl NodeContext {
 
     /// Whether `node` still needs exchanges of `vnode` for its bootstrap. Such a node is not
     /// handing the vnode off, because it holds the vnode in the latest layout.
-    pub(crate) fn needs_for_bootstrap(&self, node: NodeId, vnode: VnodeId) -> bool {
+    pub(crate) fn is_needed_for_bootstrap(&self, node: NodeId, vnode: VnodeId) -> bool {
         let change = self.layouts.change();
         change.is_some_and(|c| !c.bootstrapped.contains(&node))
             && self.holds_in_latest_layout(node, vnode)
@@ -229,13 +231,14 @@ impl NodeContext {
     pub(crate) fn on_new_keyspace(&mut self, keyspace: KeyspaceId) {
         self.update_retained_vnodes();
         let me = self.config.me;
-        // The cluster's internal keyspace appears at its first write, which may come long after a
-        // loss. Had it held data before the loss, the bucket table comparison would have revealed
-        // it.
+        // Do not mistake the first write to the cluster's internal keyspace for lost data. That
+        // keyspace appears only at its first write, possibly long after a state loss. If it had
+        // existed before the loss, the bucket table comparison would have revealed it.
         let placement = self.buckets.placement(keyspace);
         let is_first_write = placement.is_some_and(|p| p.keyspace().is_system_keyspace())
             && self.may(Permission::Coordinate);
-        // After vote recovery, this node knows every keyspace that existed before the loss.
+        // Assume that the keyspace's data was lost only until vote recovery ends. After that, this
+        // node knows every keyspace that existed before the loss.
         let has_lost_state =
             self.replica.losses() > 0 && self.amnesia_up_to().is_none() && !is_first_write;
         let change = self.layouts.change();

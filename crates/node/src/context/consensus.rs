@@ -150,8 +150,8 @@ impl NodeContext {
             return;
         }
         let is_bypassed = match self.duels.competing_proposer(vnode, ballot) {
-            // A primary later in the preference list gets the requests of the nodes that cannot
-            // reach this node.
+            // Back off if the rival is later in the preference list, because such a primary
+            // receives the requests of the nodes that cannot reach this node.
             Some(rival) => self.successors(vnode).any(|node| node == rival),
             None => self
                 .primaries(vnode)
@@ -284,9 +284,10 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Returns one get per stalled log, which makes the owner finish that log (rule L9). A log that
-    /// only contains changes to dropped buckets is truncated instead. Call this once a second.
-    pub(crate) fn gets_for_stalled_logs(&mut self) -> Vec<Get> {
+    /// Builds one get request per stalled Paxos log. The get makes the vnode's owner finish the log
+    /// (rule L9). A log that contains only changes to dropped buckets is truncated instead. Call
+    /// this once a second.
+    pub(crate) fn build_gets_for_stalled_logs(&mut self) -> Vec<Get> {
         let mut gets = Vec::new();
         for vnode in self.replica.stalled_logs() {
             let Some(row) = self.replica.acceptor_row(vnode) else {

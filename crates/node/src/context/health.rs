@@ -42,8 +42,8 @@ const OUTLIER_FACTOR: u32 = 4;
 /// seconds apart. Each idle peer adds two rounds, because idle peers get their reports round-robin.
 const REPORT_LIFETIME: Duration = Duration::from_secs(30);
 
-/// After this many good rounds of health checks, a node's earlier suspicions no longer prolong its
-/// next probation (the good rounds needed to end a suspicion).
+/// A node's earlier suspicions are forgotten after this many good health check rounds. Until then,
+/// they lengthen its next probation (the number of good rounds that ends a suspicion).
 const RELAPSE_ROUNDS: u32 = 120;
 
 /// The thresholds of one symptom, in rounds.
@@ -299,8 +299,8 @@ impl NodeContext {
             if now.since(health.reported_at) > lifetime {
                 health.report = HealthReport::default();
             }
-            // A node that has left the cluster gets no more reports, so it would otherwise avoid a
-            // full owner forever.
+            // Clear the peers' disk-full flags if this node has left the cluster. It receives no
+            // more reports, so it would otherwise avoid a full owner forever.
             if !is_member {
                 peer.full = None;
             }
@@ -318,7 +318,8 @@ impl NodeContext {
             let delays = health.delay.zip(median);
             let is_slow = delays.is_some_and(|(delay, median)| is_outlier(delay, median))
                 && !health.report.is_saturated;
-            // If this node has lost all connections, the fault is its own.
+            // Count a lost connection as flapping only if another connection was stable. If all
+            // were lost, the fault is on this node.
             let has_flapped = std::mem::take(&mut health.was_lost) && is_any_stable;
             let has_slow_link = health.remote_delay >= Some(LATE_REMOTE)
                 && is_well_connected
@@ -331,8 +332,8 @@ impl NodeContext {
         }
     }
 
-    /// Whether this node is on the majority side of its slow cross-region links. The local region
-    /// counts with at most as many nodes as this node monitors per remote region.
+    /// Whether this node is on the majority side of its slow cross-region links. To keep the count
+    /// fair, the local region's size is capped at the number of nodes monitored per remote region.
     fn is_well_connected(&self) -> bool {
         let mut local = 1;
         let mut prompt = 0;
@@ -380,7 +381,8 @@ impl NodeContext {
             .into_iter()
             .filter_map(|(node, votes)| Some((node, self.tally_suspicions(node, votes)?)))
             .collect();
-        // A slow link to other regions does not affect requests within a region.
+        // Do not avoid a node only for a slow cross-region link, which does not affect requests
+        // within its region.
         let suspected = self
             .health
             .suspected

@@ -198,7 +198,7 @@ impl JobQueue {
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
             // Drop the job. A new one will load the hashes of the vnodes that this node holds now.
             Job::LoadHashes(_) => false,
-            // A `Merge` ends when its exchange is interrupted.
+            // Keep these jobs. A `Merge` job ends by itself when its exchange is interrupted.
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(..)
@@ -306,7 +306,7 @@ impl NodeContext {
     }
 
     /// Drops the job of a local request that has ended.
-    pub(crate) fn forget_own_job(&mut self, id: RequestId) {
+    pub(crate) fn cancel_local_job(&mut self, id: RequestId) {
         self.jobs
             .drop_by_requester(|waiter| matches!(waiter, Waiter::Local(request) if *request == id));
     }

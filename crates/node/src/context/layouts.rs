@@ -79,12 +79,12 @@ impl NodeContext {
 
     /// Builds the history update that adds the layouts newer than `before`, stamped with the
     /// current time. It also adds the newest layout of `before` if the history lacks it.
-    pub(crate) fn history_update(&self, before: &LayoutView) -> LayoutHistoryUpdate {
+    pub(crate) fn build_history_update(&self, before: &LayoutView) -> LayoutHistoryUpdate {
         let mut added = Vec::new();
         let first = before.newest();
         let is_stored = self.replica.layout_history_contains(first.version());
         if matches!(is_stored, Ok(false)) {
-            added.push(history_entry(first, 0, BTreeSet::new()));
+            added.push(build_history_entry(first, 0, BTreeSet::new()));
         }
         let since_s = self.host_stats.clock_ms / 1_000;
         let known = self.layouts.known();
@@ -92,7 +92,7 @@ impl NodeContext {
             let mut changes = known.changes.iter().map(|change| &change.chosen);
             let chosen = changes.find(|chosen| chosen.layout == *layout);
             let dead = chosen.map_or_else(BTreeSet::new, |chosen| chosen.dead.clone());
-            added.push(history_entry(layout, since_s, dead));
+            added.push(build_history_entry(layout, since_s, dead));
         }
         LayoutHistoryUpdate {
             added,
@@ -107,7 +107,11 @@ impl NodeContext {
             .layout_history()
             .map_err(|e| crate::replica::unreadable(&e))?;
         if history.is_empty() {
-            history.push(history_entry(self.layouts.newest(), 0, BTreeSet::new()));
+            history.push(build_history_entry(
+                self.layouts.newest(),
+                0,
+                BTreeSet::new(),
+            ));
         }
         Ok(NodeLayoutStatus {
             node: self.name_of(self.config.me),
@@ -186,7 +190,11 @@ impl NodeContext {
     }
 }
 
-fn history_entry(layout: &Layout, since_s: u64, dead: BTreeSet<NodeId>) -> LayoutHistoryEntry {
+fn build_history_entry(
+    layout: &Layout,
+    since_s: u64,
+    dead: BTreeSet<NodeId>,
+) -> LayoutHistoryEntry {
     LayoutHistoryEntry {
         version: layout.version(),
         since_s,

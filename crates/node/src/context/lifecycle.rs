@@ -29,9 +29,9 @@ use crate::replica::merkle::hashes::is_internal_bucket;
 use crate::replica::metadata::{DataDirOrigin, LifecycleRow};
 use crate::time::Time;
 
-/// How long the first founder keeps admitting founders after it has admitted one. Waiting nodes
-/// send a handshake every second. A node that arrives later may have stored data without ever
-/// reaching the first founder.
+/// How long the first founder accepts further founders after accepting one. Waiting nodes send a
+/// handshake every second, so they arrive in time. A node that arrives later may have stored data
+/// without ever reaching the first founder.
 const ADMISSION_TIME: Duration = Duration::from_secs(10);
 
 /// The inputs that determine the lifecycle state, apart from rollback detection.
@@ -110,8 +110,9 @@ impl NodeContext {
         !self.config.maintenance || self.lifecycle.row.synced_after_losses == losses
     }
 
-    /// The newest layout version under which this node may have cast a vote that it forgot. `None`
-    /// until vote recovery has ended. From then on, it has also seen every peer's bucket table.
+    /// The newest layout version under which this node may have cast a vote that it has since lost.
+    /// `None` until vote recovery has ended, at which point the node has also seen every peer's
+    /// bucket table.
     pub(crate) fn amnesia_up_to(&self) -> Option<u64> {
         let row = &self.lifecycle.row;
         let losses = Some(self.replica.losses());
@@ -266,7 +267,7 @@ impl NodeContext {
     /// Builds the response to a handshake, except for the layout Paxos promise. Also returns
     /// whether the sender's directory id was just recorded, in which case the response must wait
     /// for a sync.
-    pub(crate) fn handshake_response(
+    pub(crate) fn build_handshake_response(
         &mut self,
         from: NodeId,
         request: &HandshakeRequest,
@@ -324,7 +325,8 @@ impl NodeContext {
 
     /// Performs the lifecycle transitions that the handshake responses so far allow.
     pub(crate) fn advance_lifecycle(&mut self) {
-        // A pending response may come from the first founder.
+        // A potential founder waits for all pending handshakes, because one of the responses may
+        // come from the first founder and admit it.
         let may_be_admitted = self.may_be_founder()
             && self
                 .peers_with_pending(&RequestPurpose::Handshake)
@@ -335,7 +337,8 @@ impl NodeContext {
             && self.knows_layout()
             && self.has_enough_tables()
         {
-            // A member with an empty directory has lost data, or has missed writes if it never ran.
+            // Record a state loss for a member with an empty directory. It has either lost its
+            // data, or has never run and so has missed writes.
             let is_member = matches!(self.role(), Role::Member | Role::Dead);
             if self.lifecycle.row.origin == DataDirOrigin::Empty
                 && is_member
@@ -372,10 +375,10 @@ impl NodeContext {
         self.update_member_state();
     }
 
-    /// Whether half of the other nodes are intact and have sent their bucket tables. Once all
-    /// reachable nodes have responded, that half may include nodes that are not intact, because
-    /// they might otherwise never become intact. In a partitioned region, half of the region's
-    /// other nodes suffice.
+    /// Whether enough peers have sent their bucket tables: half of the other nodes, all of them
+    /// intact. Once every reachable node has responded, peers that are not intact count too,
+    /// because they might otherwise never become intact. In a partitioned region, half of the
+    /// region's other nodes suffice.
     fn has_enough_tables(&self) -> bool {
         let responded = &self.lifecycle.responded;
         let intact = &self.lifecycle.intact;
@@ -393,7 +396,8 @@ impl NodeContext {
         if has_half_of(intact, &others) || others.is_subset(responded) {
             return true;
         }
-        // Other regions may still be connecting.
+        // Use the weaker conditions below only once every reachable node has responded, and not
+        // during startup, when other regions may still be connecting.
         if self.is_starting() || !(&others & &self.reachable).is_subset(responded) {
             return false;
         }
@@ -408,9 +412,9 @@ impl NodeContext {
     fn has_recovered_votes(&self) -> bool {
         let me = self.config.me;
         if self.replica.losses() == 0 {
-            // A majority of the layout that a node joins can prove that the node is new. Each
-            // member records only the first directory id that it reports, so a second directory
-            // cannot get such a majority.
+            // A joining node needs only a majority of the current layout to confirm that it is new.
+            // Each member records only the first directory id that the node reports, so a second
+            // data directory cannot get such a majority.
             let current = self.layouts.current();
             let intact = &self.lifecycle.intact;
             let confirmed = current.nodes().iter().filter(|n| intact.contains(&n.id));

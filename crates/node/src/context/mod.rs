@@ -129,7 +129,8 @@ pub(crate) struct NodeContext {
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) up: bool,
-    /// When the peer last became reachable, or last may have accepted writes without this node.
+    /// The later of two times: when the peer became reachable, and when it last may have accepted
+    /// writes without this node.
     pub(crate) up_since: Time,
     /// When the peer's last reply arrived.
     pub(crate) replied_at: Time,

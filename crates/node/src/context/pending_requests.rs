@@ -113,7 +113,8 @@ impl NodeContext {
             peer.health.on_probe(id, now);
         }
         let until = match purpose {
-            // The client's request has its own timeout, which is no longer than this.
+            // Use the maximum request timeout. The client's request has its own timeout, which is
+            // no longer.
             RequestPurpose::Repair(..) => now.after(self.config.limits.timeout_max),
             _ if to == self.config.me => now.after(RESPONSE_TIMEOUT),
             RequestPurpose::Exchange(vnode) => {

@@ -89,7 +89,7 @@ impl NodeContext {
         let Ok(change) = decode(record) else {
             return false;
         };
-        // A record that cannot be read may lack the value.
+        // Treat an unreadable record as lacking the value.
         let Ok(local) = self.replica.load_record(vnode, *bucket, key) else {
             return true;
         };
@@ -106,8 +106,8 @@ impl NodeContext {
         target: &KeyTarget,
         expiry: Option<ExpirySpec>,
     ) -> Result<Option<ExpiryUpdate>, Rejection> {
-        // The bucket's TTL applies to new values. Every put creates one, whereas a CRDT operation
-        // modifies an existing value unless it is the first.
+        // Apply the bucket's TTL only to new values. Every put creates a new value, but for a CRDT,
+        // only the first operation does.
         let default = target.policy.ttl_ms.map(if target.policy.values.has_items {
             ExpirySpec::MsIfNew
         } else {
@@ -255,7 +255,8 @@ impl NodeContext {
     /// disk is slow, it returns the last background count, because a status request must not wait
     /// for the disk.
     pub(crate) fn keys_with_tombstones(&mut self) -> u64 {
-        // Counting up to the cap takes milliseconds, and some commands poll the status.
+        // Reuse a recent count if possible. Counting up to the cap takes milliseconds, and some
+        // commands poll the status.
         let is_reusable = self.counted_tombstones.is_some_and(|(counted_at, keys)| {
             keys == KEYS_WITH_TOMBSTONES_MAX && self.now.since(counted_at) < COUNT_TOMBSTONES_EVERY
         });

@@ -139,7 +139,8 @@ impl NodeContext {
     /// replicas there. Reads in that region may miss writes from now on.
     fn mark_lagging_vnodes(&mut self) {
         let now = self.now;
-        // Only an exchange clears the mark, and no exchanges run while maintenance is disabled.
+        // Mark nothing while maintenance is disabled, because no exchange would run to clear the
+        // mark.
         if !self.config.maintenance {
             return;
         }
@@ -302,7 +303,8 @@ impl NodeContext {
         for (name, region) in &mut regions.others {
             match probe.region_lag(name) {
                 Some(lag) => region.add_lag(now, lag),
-                // No replica in this region accepted the write.
+                // No replica in this region acknowledged the probe, so mark the vnode as behind
+                // there.
                 None if self.config.maintenance
                     && !self.replicas_in_region(name, probe.vnode).is_empty() =>
                 {

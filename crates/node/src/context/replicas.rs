@@ -34,7 +34,8 @@ impl NodeContext {
     /// up. Replicas in other regions are ignored, because they are compared less often and most
     /// reads do not query them either.
     pub(crate) fn may_be_behind(&self, vnode: VnodeId) -> bool {
-        // A replica catches up only through exchanges, and none run while maintenance is disabled.
+        // Never report a replica as behind while maintenance is disabled, because no exchange would
+        // run to catch it up.
         if !self.config.maintenance || !self.is_replica(vnode) {
             return false;
         }
@@ -42,15 +43,15 @@ impl NodeContext {
             return true;
         }
         let me = self.config.me;
-        // A replica that is being bootstrapped has nothing that this one lacks.
+        // Ignore bootstrapping replicas, which have no data that this replica lacks.
         let mut others = self
             .reachable_region_replicas(vnode)
             .filter(|node| *node != me && !self.is_new_on(vnode, *node));
         others.any(|node| !self.is_caught_up_with(vnode, node))
     }
 
-    /// Whether an exchange with `node` has completed since this node last may have missed its
-    /// writes.
+    /// Whether this node has completed an exchange with `node` since the last time that it may have
+    /// missed writes from `node`.
     fn is_caught_up_with(&self, vnode: VnodeId, node: NodeId) -> bool {
         let up_since = self.peers.get(&node).map(|peer| peer.up_since);
         self.freshness.is_caught_up_with(vnode, node, up_since)
@@ -96,8 +97,8 @@ impl NodeContext {
             .iter()
             .filter(|replica| replica.region == placement.region());
         let is_first = replicas.next().is_some_and(|first| first.node == me);
-        // This node may have just started and not know yet that the others are up, or may not know
-        // yet that its idle peers have lost their connections to it.
+        // Assume missed writes if no other replica in the region is in contact. This node may have
+        // just started, or may not have noticed that idle peers lost their connections to it.
         let is_cut_off = replicas.next().is_some()
             && !self
                 .reachable_region_replicas(target.vnode)
@@ -162,13 +163,13 @@ impl NodeContext {
         })
     }
 
-    /// Whether this node may serve a request for a vnode. It must be a replica of the vnode for a
-    /// request about records, and must not be one for a request about hints. A region that has left
-    /// the keyspace stores no new hints, but still serves reads of its existing hints, because a
-    /// session may reference the nodes that hold them.
+    /// Whether this node may serve a request for a vnode. Requests about records need a replica of
+    /// the vnode, and requests about hints need a non-replica. A region that has left the keyspace
+    /// stores no new hints. It still serves reads of its existing hints, because a session may
+    /// reference the nodes that hold them.
     pub(crate) fn owns_request_target(&self, request: &ReplicaRequest) -> bool {
-        // `hint_for` is `Some` for a request about hints, and holds their target if the request has
-        // one.
+        // `hint_for` is `None` for a request about records. For a request about hints, it holds the
+        // hints' optional target node.
         let (vnode, hint_for) = match request {
             ReplicaRequest::Merge(merge) => (merge.vnode, merge.hint_for.map(Some)),
             ReplicaRequest::Read(read) => (read.vnode, read.hinted.then_some(None)),
@@ -395,10 +396,10 @@ impl NodeContext {
             ReplicaRequest::Merge(merge) if merge.hint_for.is_none() => {
                 match requested_version.checked_sub(local_version) {
                     Some(0) => true,
-                    // The sender is one layout ahead, and this node may be a replica in that
-                    // layout, so it accepts the write. The exception is a vnode that this node does
-                    // not hold in its own latest layout: it would delete the write with its old
-                    // data, and lack it if the sender's layout makes it a replica again.
+                    // The sender is one layout ahead. Accept the write only if this node holds the
+                    // vnode in its own latest layout. Otherwise it would delete the write together
+                    // with the vnode's old data, even though the sender's layout may make it a
+                    // replica again.
                     Some(1) => self.is_in_latest_layout(merge.vnode),
                     _ => false,
                 }

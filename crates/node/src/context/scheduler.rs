@@ -44,17 +44,17 @@ const FLOOR_CREDIT: Duration = Duration::from_millis(30);
 /// The longest pause after a step of background work. If a step's measured time calls for a longer
 /// pause, the process was probably suspended during the step.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// The maximum that one late sample contributes, so that a single stall does not count as overload.
-/// A node is overloaded if its late samples add up to half an interval, for example because of
-/// requests from other nodes.
+/// The cap on each queueing delay sample, so that a single stall does not count as overload. A node
+/// is overloaded if the samples above the delay target add up to half an interval, for example
+/// because of requests from other nodes.
 const LATE_SAMPLE_MAX: Duration = Duration::from_millis(10);
 /// The share of the thread that all deferred work classes get together.
 const DEFERRED_PERCENT: u32 = 1;
 /// How long a node is considered overloaded after the last overload signal. Some signals arrive
 /// only once a second.
 const OVERLOAD_HOLD: Duration = Duration::from_secs(2);
-/// Overdue work is deferred again once its deferral age has fallen by 1/`OVERDUE_HYSTERESIS` of the
-/// maximum.
+/// Hysteresis for overdue background work: it is deferred again once its accumulated deferral time
+/// has fallen by 1/`OVERDUE_HYSTERESIS` of the maximum.
 const OVERDUE_HYSTERESIS: u32 = 12;
 /// The assumed duration of a step of background work, unless the driver measures it.
 const STEP_TIME: Duration = Duration::from_micros(500);
@@ -76,7 +76,7 @@ fn floor_percent_range(class: WorkClass) -> (u32, u32) {
         WorkClass::Listing => (100, 100),
         WorkClass::Repair => (5, 25),
         WorkClass::TombstoneGc => (3, 15),
-        // A page must be read within the client's timeout.
+        // Bulk scans need a high floor, because each page must be read within the client's timeout.
         WorkClass::BulkScan => (8, 25),
         WorkClass::Handoff | WorkClass::AntiEntropy | WorkClass::Expiry | WorkClass::Deletion => {
             (2, 10)
@@ -94,8 +94,8 @@ struct TimeBudget {
 }
 
 impl TimeBudget {
-    /// Starts a step of background work. If this budget is empty, another budget has allowed the
-    /// step, so no debt is carried over.
+    /// Starts a step of background work. The step may run although this budget is empty, if another
+    /// budget allows it. In that case, this budget carries over no debt.
     fn begin(&mut self, now: Time, credit: Duration) {
         self.from = self.ready_at.clamp(now.before(credit), now);
     }

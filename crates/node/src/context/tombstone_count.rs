@@ -17,8 +17,8 @@ pub(crate) struct TombstoneCount {
 impl TombstoneCount {
     pub(super) fn new(cx: &NodeContext) -> Self {
         TombstoneCount {
-            // The other vnodes' indexes are empty, but scanning them would still have to skip
-            // delete markers.
+            // Scan only the vnodes with tombstones. The other indexes are empty, but a scan would
+            // still have to skip their delete markers.
             rest: cx
                 .replica
                 .vnodes_with_tombstones()

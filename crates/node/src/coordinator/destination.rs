@@ -73,12 +73,13 @@ pub(crate) fn choose_destination(
         Ok(Destination::Local)
     };
     if req.header.forwarded {
-        // The sender chose this node. Forwarding again could cause a routing loop.
+        // Coordinate a forwarded request here if this node is a replica, because forwarding it
+        // again could cause a routing loop.
         if locality.nodes(cx, &req.target).any(|node| node == me) {
             return coordinate_locally();
         }
-        // Reject a forwarded request, so that its sender chooses another coordinator. For a local
-        // client's request, this node chooses one below.
+        // This node is not a replica. Reject a peer's request, so that the peer chooses another
+        // coordinator. A local client's request is routed again below.
         if req.forwarded_by().is_some() {
             let version = cx.layouts.version();
             return Err(Rejection::LayoutMismatch { version });

@@ -27,7 +27,7 @@ impl Coordinator {
         if let ReplicaReply::Rejected(Rejection::BucketChanged(entry)) = &reply {
             self.on_bucket_changed(cx, id, entry);
         }
-        if self.repairs.on_reply(id, from) {
+        if self.repairs.remove_in_flight(id, from) {
             return;
         }
         cx.on_lag_probe_reply(from, message_id, &reply);

@@ -214,9 +214,9 @@ impl Coordinator {
             return;
         }
         let candidates = failover_candidates(cx, &forward.request, forward.routing);
-        if forward.retry(candidates, ATTEMPTS_MAX) {
+        if forward.try_restart(candidates, ATTEMPTS_MAX) {
             cx.emit(Event::ForwardRetried);
-            self.send_to_next_coordinator(cx, id);
+            self.try_next_coordinator(cx, id);
         } else {
             let rejected = Rejection::LayoutMismatch {
                 version: cx.layouts.version(),

@@ -86,8 +86,8 @@ pub(crate) struct Coordinator {
     /// The layout that serves reads, as JSON for clients. Built lazily.
     layout_json: OnceCell<Bytes>,
     requests: BTreeMap<RequestId, RequestState>,
-    /// Maps the message id of each repeated replica query to its read, and to the number of times
-    /// that the read has repeated its query to that replica.
+    /// Maps the message id of each repeated replica query to the read's request id and the query's
+    /// repeat count.
     follow_ups: SmallMap<RequestId, (RequestId, u32)>,
     /// Maps the message id of each in-flight scan to its listing.
     scans: SmallMap<RequestId, RequestId>,
@@ -258,8 +258,8 @@ impl Coordinator {
 #[derive(Clone, Debug)]
 pub(crate) struct RequestContext {
     pub(crate) reply_to: ReplyTo,
-    /// When the request was accepted, its read or listing restarted, or its write started after a
-    /// pre-read.
+    /// When the request was accepted. Reset when a read or listing restarts, and when a write
+    /// starts after its pre-read.
     pub(crate) began: Time,
     pub(crate) deadline: Time,
     /// The query trace, if the client requested an explanation.

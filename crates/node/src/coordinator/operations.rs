@@ -87,7 +87,7 @@ pub(crate) fn may_need_only_header(
         }
         _ => 0,
     };
-    // A put with an empty context keeps all values.
+    // A put with an empty context replaces no values, so it needs the full record.
     let keeps_values = (key_write.context.as_ref()).is_some_and(|context| context.is_empty());
     bytes >= cx.config.limits.header_value_bytes_min
         && key_write.condition.is_none()

@@ -10,7 +10,7 @@
 //!
 //! - A replica grants permission once its own exclusive writes have completed.
 //! - If two replicas request permission concurrently, the lower id wins.
-//! - After a request, a replica starts at most one more group of writes before granting it.
+//! - A replica starts at most one more group of writes before it grants a requested permission.
 //! - Writes wait at most [`PERMISSION_TIME_MAX`], so a hung replica cannot block the others.
 //!
 //! *Invariant:* of two replicas, at most one has the permission of the other.
@@ -111,8 +111,9 @@ fn contenders(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
     nodes
 }
 
-/// Whether `node`'s region has its own owner for local conditions. It does not if that region
-/// merely replaces this node's region, because no single layout then contains both.
+/// Whether `node` is in another region that has its own write owner for local conditions. This
+/// requires a live layout with replicas in both regions, so it is false if that region is replacing
+/// this node's region.
 fn has_separate_owner(cx: &NodeContext, vnode: VnodeId, node: NodeId) -> bool {
     cx.buckets
         .placement(vnode.keyspace)

@@ -18,7 +18,10 @@ use crate::replica::rows::{KeyRef, leaves};
 /// Returns the condition that a write must wait for before the local replica can apply it. Returns
 /// `None` if the write can proceed, and for a get, whose replicas prefetch for themselves. An
 /// overwrite may need only the record header.
-pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
+pub(crate) fn prefetch_condition_for_write(
+    cx: &NodeContext,
+    req: &KeyRequest,
+) -> Option<WaitCondition> {
     if !req.request.is_write() || is_prefetched(req) {
         return None;
     }
@@ -36,7 +39,10 @@ pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitC
 }
 
 /// Returns the condition to wait for before this node can load a request's full records.
-pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
+pub(crate) fn prefetch_condition_for_records(
+    cx: &NodeContext,
+    req: &KeyRequest,
+) -> Option<WaitCondition> {
     if is_prefetched(req) {
         return None;
     }
@@ -98,8 +104,8 @@ impl Coordinator {
                     self.finish(cx, id, Response::Rejected(rejection));
                 }
                 _ => {
-                    // The prefetch is incomplete, so the write parks again if it is routed back to
-                    // this node.
+                    // Reset the stage, because the prefetch is incomplete. The write then parks
+                    // again if it is routed back to this node.
                     if let Some(write) = self.waiting_mut(id) {
                         write.stage = Stage::Validation;
                     }

@@ -119,8 +119,8 @@ impl Coordinator {
                 ReservationDecision::Granted
             };
         }
-        // Do not reserve while writes are waiting for ownership. They may already have waited for
-        // one reservation, and a new one would delay them again.
+        // Do not reserve while writes are waiting for ownership. An earlier reservation may have
+        // delayed those writes, and a new one would delay them again.
         if let Some(number) = number
             && !request.is_write()
             // A draining node would reject the write that ends the reservation.
@@ -148,8 +148,8 @@ impl Coordinator {
         held.expect("the request is blocked").waiting.push(id);
     }
 
-    /// Releases the reservation with this timer. Blocked writes start before the next reservation,
-    /// so they wait for at most one, regardless of contention.
+    /// Releases the reservation with this timer id. Blocked writes start before the next
+    /// reservation is granted, so no write waits for more than one reservation.
     pub(crate) fn end_reservation(&mut self, cx: &mut NodeContext, id: RequestId) {
         let group = self
             .reservations

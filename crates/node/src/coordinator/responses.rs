@@ -65,7 +65,7 @@ impl Coordinator {
     }
 
     /// Builds the response to a quorum read whose merged result is `record`.
-    pub(crate) fn response_to_read(
+    pub(crate) fn build_read_response(
         &self,
         cx: &NodeContext,
         read: &ReadState,
@@ -73,8 +73,9 @@ impl Coordinator {
         now_ms: u64,
     ) -> Result<KeyResponse, Rejection> {
         if !read.has_primary() && read.requirements.options.needs_primary() {
-            // A fallback without a hint knows nothing about the key, and a hint may hold only part
-            // of the value, so scripts and transactions must not rely on it.
+            // Only fallbacks have replied. Reject an empty result, because a fallback without a
+            // hint knows nothing about the key. Also reject the read of a script or transaction,
+            // because a hint may hold only part of the value.
             let has_value = read.target.policy.rules().has_value(record, now_ms);
             if !has_value.map_err(corrupt)? || read.requirements.options.before_write {
                 return Err(cx.no_primary_rejection(&read.target));
@@ -84,11 +85,11 @@ impl Coordinator {
         if let Some(replies) = &read.speculative {
             return replies.result.clone().map(KeyResponse::Replies);
         }
-        self.response_to_get(cx, &read.target, &read.purpose, options, record, now_ms)
+        self.build_get_response(cx, &read.target, &read.purpose, options, record, now_ms)
     }
 
     /// Builds a get's response from a record: its value, or the replies to the get's commands.
-    pub(crate) fn response_to_get(
+    pub(crate) fn build_get_response(
         &self,
         cx: &NodeContext,
         target: &KeyTarget,
@@ -116,7 +117,7 @@ impl Coordinator {
 
     /// Builds the response to a successful write. If `include_values` is true, it includes the
     /// keys' current values.
-    pub(crate) fn response_to_write(
+    pub(crate) fn build_write_response(
         &self,
         cx: &NodeContext,
         write: &WriteState,
@@ -125,7 +126,7 @@ impl Coordinator {
         if let Some(outcome) = &write.lock_outcome {
             return Response::Lock((**outcome).clone());
         }
-        // The local record may contain values that the session knows to be removed.
+        // Omit the values if the local record may contain some that the session has seen removed.
         let is_ambiguous = |session: &Session| {
             let mut records = write
                 .keys
@@ -142,7 +143,7 @@ impl Coordinator {
         let keys = write
             .keys
             .iter()
-            .map(|key| self.response_to_key(cx, write, key, include_values))
+            .map(|key| self.build_key_response(cx, write, key, include_values))
             .collect();
         let response = match write.fencing_token {
             Some(token) => Response::FencedKeys { keys, token },
@@ -168,7 +169,7 @@ impl Coordinator {
             .any(|replica| write.has_acknowledged(replica.node))
         {
             let fallbacks = write.fallbacks.nodes();
-            session_after.note_hints_on(fallbacks.filter(|node| write.has_acknowledged(*node)));
+            session_after.add_hint_holders(fallbacks.filter(|node| write.has_acknowledged(*node)));
         }
         session_after = session_after.after_observing(rules, &change);
         if include_values
@@ -186,7 +187,7 @@ impl Coordinator {
         )
     }
 
-    fn response_to_key(
+    fn build_key_response(
         &self,
         cx: &NodeContext,
         write: &WriteState,

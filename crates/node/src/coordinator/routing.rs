@@ -118,8 +118,8 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         cx.check(match &request {
             Request::List(list) => permission_to_coordinate(cx.buckets.resolve(&list.bucket).0),
-            // Planning a forced layout change needs the bucket list, to report which buckets would
-            // be lost.
+            // Listing buckets counts as administration, because a forced layout change needs the
+            // list to report which buckets would be lost.
             Request::Buckets => Permission::Administer,
             _ => Permission::Coordinate,
         })?;

@@ -54,9 +54,9 @@ impl Coordinator {
         header: &Header,
         request: &Request,
     ) -> Result<Duration, Rejection> {
-        // A client without a layout sends version 0. Any other client chose this node from a
-        // layout, which must still be live. The version of a forwarded request is irrelevant,
-        // because routing checks whether this node is a replica.
+        // Reject a request that its client routed with a layout that is not live. Version 0 means
+        // that the client has no layout. Forwarded requests are exempt, because routing checks
+        // whether this node is a replica.
         let is_known = header.layout_version == 0 || cx.layouts.is_live(header.layout_version);
         if !is_known && !header.forwarded {
             return Err(Rejection::LayoutMismatch {
@@ -96,7 +96,7 @@ impl Coordinator {
     }
 
     /// Whether a get that waited for a prefetch would exceed the memory limit. Validation could not
-    /// account for its value, nor for those of other waiting gets.
+    /// check this, because the value sizes of waiting gets were unknown then.
     pub(crate) fn exceeds_value_memory(&self, cx: &NodeContext, id: RequestId) -> bool {
         let get = self
             .read_state(id)

@@ -124,7 +124,8 @@ impl Worker for TombstoneGc {
         } else {
             next
         };
-        // While the scheduler defers background work, many concurrent rounds would time out.
+        // Run fewer rounds while the scheduler defers background work, because many concurrent
+        // rounds would time out.
         let rounds_max = if cx.scheduler.is_deferring(cx.now) {
             1
         } else {
@@ -291,8 +292,8 @@ impl TombstoneGc {
             self.send_round(cx, round, &request);
         }
         if !to_confirm.is_empty() {
-            // The local replica confirms last. Otherwise a replica that has yet to confirm could
-            // resurrect the removed value on it.
+            // Ask the local replica to confirm last. Otherwise an unconfirmed replica could send it
+            // the removed value again, resurrecting that value.
             if nodes.len() > 1 {
                 nodes.remove(&cx.config.me);
             }
@@ -456,9 +457,9 @@ pub(crate) fn sync_period(request: &VnodeTombstones) -> Duration {
     }
 }
 
-/// Sends this node's record of a key to a replica that did not confirm the removal. Such a replica
-/// may lack the value that replaced the removed one. The record contains both the removal and that
-/// value. Returns its size for the rate limit.
+/// Sends this node's record of a key to a replica that did not confirm the key's tombstones. That
+/// replica may lack the newer value, and the record contains both the value and the tombstones.
+/// Returns the record's size for rate limiting.
 fn send_record(cx: &mut NodeContext, vnode: VnodeId, entry: &KeyTombstones, to: NodeId) -> u64 {
     let Ok(record) = cx.replica.load_record(vnode, entry.bucket, &entry.key) else {
         return 0;

@@ -28,7 +28,8 @@ impl Membership {
 
     /// Finds the vnodes that this node no longer holds, and starts to delete their data.
     pub(crate) fn start_cleanups(&mut self, cx: &mut NodeContext) {
-        // Layouts that are not yet durable may reassign a vnode to this node.
+        // Postpone the cleanup until pending layouts are durable, because they may reassign a vnode
+        // to this node.
         if self.has_layouts_awaiting_disk() {
             self.retry_cleanups = true;
             return;
@@ -45,11 +46,11 @@ impl Membership {
                 }
             }
         }
-        let mut expiries = Some(cx.replica.expiry_deletion());
+        let mut expiries = Some(cx.replica.new_expiry_index_deletion());
         for vnode in self.stored_vnodes(cx) {
-            // Keep the data if no other node may have it: either no bucket uses the keyspace any
-            // more, so its replicas are unknown, or the live layouts have no replica for the
-            // partition.
+            // Keep the data if this node may have the only copy. That is the case if the keyspace's
+            // replicas are unknown because no bucket uses it, or if the live layouts have no
+            // replica for the partition.
             let placement = cx.buckets.placement(vnode.keyspace);
             let has_replicas = placement.is_some_and(|p| !p.primaries(vnode.partition).is_empty());
             if has_replicas && !cx.is_replica(vnode) && self.cleanups.insert(vnode) {

@@ -120,12 +120,13 @@ impl Membership {
         }
     }
 
-    /// Whether all records of a keyspace are deleted. This waits for all cleanups, because one of
-    /// them scans the expiry index on behalf of the others, and for the bucket purge, which deletes
-    /// the records of dropped buckets.
+    /// Whether all records of a keyspace are deleted. All vnode cleanups must have finished,
+    /// because one cleanup scans the expiry index for all of them. The bucket purge, which deletes
+    /// the records of dropped buckets, must also have finished.
     fn has_cleaned_up(&self, cx: &NodeContext, keyspace: KeyspaceId) -> bool {
         let placement = cx.buckets.placement(keyspace);
-        // Cleanup never deletes the last replicas of a keyspace.
+        // If the keyspace has no replicas left, its records remain, because cleanup never deletes
+        // the last copy.
         let is_kept = placement.is_some_and(|p| p.coverage() == KeyspaceCoverage::NoReplicas);
         let has_searched = self.found_on_disk.is_some() && !self.retry_cleanups;
         has_searched && self.cleanups.is_empty() && !cx.jobs.is_purging() && !is_kept

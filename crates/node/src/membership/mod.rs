@@ -203,8 +203,8 @@ impl Membership {
         {
             return false;
         }
-        // A keyspace alteration may copy no data, so the bootstrap rate limit alone would not pause
-        // it.
+        // If the rebalance is paused, also hold back a replication change explicitly. Such a change
+        // may copy no data, so the rate limit alone would not stop it.
         let is_alteration =
             cx.layouts.current().altered_keyspaces() != cx.layouts.newest().altered_keyspaces();
         if is_alteration && cx.layouts.throttle().is_paused() {

@@ -62,9 +62,9 @@ pub(crate) struct Proposer {
     acceptors: BTreeSet<NodeId>,
     /// The number of acceptors that must agree: a majority, or all remaining nodes.
     needed: usize,
-    /// When all remaining nodes are acceptors, the other nodes of the new layout. A majority may
-    /// have chosen a layout before it was lost, and a joining node may be the only one that knows
-    /// it, so each witness must first confirm that it knows no later layout.
+    /// The non-acceptor nodes of the new layout, if the previous layout has lost its majority. That
+    /// majority may have chosen a layout that only a joining node knows, so each witness must first
+    /// confirm that it knows no later layout.
     witnesses: BTreeSet<NodeId>,
     /// The witnesses that have confirmed that they know no later layout.
     witnesses_responded: BTreeSet<NodeId>,
@@ -82,8 +82,8 @@ pub(crate) struct Proposer {
     has_proposed: bool,
     /// The nodes that will not agree in this round.
     lost: BTreeSet<NodeId>,
-    /// Whether a node in `lost` rejected only because it has yet to persist the latest layout. It
-    /// soon will, so another round may succeed.
+    /// Whether a node in `lost` rejected only because it has not persisted the latest layout. It
+    /// will do so soon, so another round may succeed.
     is_too_early: bool,
     /// The proposal that was accepted in the highest earlier round.
     highest_accepted: Option<(Ballot, ProposedLayout)>,
@@ -158,9 +158,9 @@ impl Proposer {
     /// Whether a majority may have chosen this accepted proposal, in which case this proposer must
     /// adopt it.
     ///
-    /// If no majority is left, all remaining nodes are queried. If none of them knows that the
-    /// proposal was chosen, no live node does, so a proposal from before the loss of the majority
-    /// need not be adopted. It may even contain nodes that are now dead.
+    /// If no majority is left, all remaining nodes are queried. If none of them knows that a
+    /// proposal from before the loss was chosen, that proposal need not be adopted. It may even
+    /// contain nodes that are now dead.
     fn may_be_chosen(&self, accepted: &ProposedLayout) -> bool {
         !has_lost_majority(&self.previous_nodes, &self.wanted.dead)
             || has_lost_majority(&self.previous_nodes, &accepted.dead)
@@ -569,8 +569,8 @@ impl Membership {
                 {
                     proposer.highest_accepted = Some((ballot, proposed));
                 }
-                // A witness may have left the cluster earlier without learning that its last layout
-                // has retired. It then promises like an acceptor, but its promise does not count.
+                // Do not count a witness's promise as a vote. A witness sends one only if it left
+                // the cluster earlier and never learned that its last layout has retired.
                 if is_witness {
                     proposer.witnesses_responded.insert(from);
                 } else {
@@ -594,8 +594,8 @@ impl Membership {
                 let version = proposer.wanted.layout.version();
                 if received.newest().version() >= version && proposer.chosen.is_none() {
                     if received.current.version() > version {
-                        // A later layout has already replaced this version, so it is no longer
-                        // known whose proposal was chosen.
+                        // Report an unknown outcome. A later layout has replaced this version, so
+                        // this node cannot tell which proposal was chosen.
                         let response = proposer.no_quorum_response(QuorumFailure::Unreachable);
                         return self.end_proposal(id, response);
                     }

@@ -14,7 +14,7 @@ use crate::time::Time;
 /// Borrows the node's workers that may currently run, each paired with its class.
 macro_rules! workers {
     ($node:ident $(, $mut:tt)?) => {{
-        let maintains = $node.cx.is_maintaining();
+        let maintains = $node.cx.can_run_maintenance();
         let all: [(WorkClass, bool, &$($mut)? dyn Worker); 9] = [
             (WorkClass::Handoff, true, &$($mut)? $node.handoff),
             (WorkClass::Repair, maintains, &$($mut)? $node.checks),
@@ -31,7 +31,7 @@ macro_rules! workers {
 }
 
 impl NodeContext {
-    pub(super) fn is_maintaining(&self) -> bool {
+    pub(super) fn can_run_maintenance(&self) -> bool {
         self.config.maintenance && self.replica.disk_failure().is_none()
     }
 }

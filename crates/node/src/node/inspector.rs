@@ -220,7 +220,7 @@ impl Inspector<'_> {
     pub fn has_prefetched_tombstones(&self) -> bool {
         let has_tombstones = |job: &Job| match job {
             Job::Tombstones(..) => true,
-            Job::Merge(_, vnode) => self.anti_entropy.compares_tombstones(*vnode),
+            Job::Merge(_, vnode) => self.anti_entropy.is_comparing_tombstones(*vnode),
             other => other.class() == WorkClass::TombstoneGc,
         };
         let mut jobs = self.cx.jobs.queue.iter();
@@ -244,10 +244,10 @@ impl Inspector<'_> {
                 self.membership.cleanups()
             ));
         }
-        if self.cx.replica.check_queue_len() > 0 {
+        if self.cx.replica.queued_check_count() > 0 {
             pending.push(format!(
                 "consistency check pending for {} keys",
-                self.cx.replica.check_queue_len()
+                self.cx.replica.queued_check_count()
             ));
         }
         if self.cx.replica.corrupt_key_count() > 0 {

@@ -22,7 +22,7 @@ use crate::time::Time;
 
 /// The sampling budget per status request, in work units: about 110 small records, or 4 MiB.
 const STATUS_UNITS: usize = 1024;
-/// A sample is replaced after this time, or when the number of keys has changed by an eighth.
+/// A size sample is replaced after this time, or earlier if the key count has changed by 1/8.
 const SAMPLE_VALID_FOR: Duration = Duration::from_secs(10);
 
 /// The latest sample of each keyspace.

@@ -43,8 +43,9 @@ impl Node {
                 if let Waiter::Peer(from, _) = waiter {
                     self.on_layouts(from, &received);
                 }
-                // The reply waits until these layouts are on disk, so this node uses them by then.
-                // The other node may then retry a request that this one had rejected.
+                // Reply with the latest layouts. The reply waits until they are on disk and
+                // therefore in use, so the peer can then retry a request that this node had
+                // rejected.
                 let known = self.membership.latest_layouts(&self.cx).known().clone();
                 self.cx
                     .reply_when_synced(waiter, LayoutReply::State(Box::new(known)));
@@ -85,7 +86,8 @@ impl Node {
         if received.newest().version() >= self.cx.layouts.version()
             && self.membership.mark_fenced(&mut self.cx, from)
         {
-            // Until now, that node rejected every exchange for the latest layout.
+            // Schedule comparisons with the peer, which has rejected every exchange for the latest
+            // layout until now.
             self.anti_entropy
                 .schedule_comparisons(&mut self.cx, |_, peer| peer == from);
         }
@@ -105,9 +107,9 @@ impl Node {
         // Whether reads go to the replicas of another layout now.
         let reads_switch = new.read_layout().version() > old.read_layout().version();
         let has_new_throttle = new.throttle() != old.throttle();
-        // If the oldest live layout is newer than every layout that this node knew, it has missed
-        // an entire layout change. Unless it was not a member, its vnodes may lack data that has
-        // moved.
+        // Detect whether this node has missed an entire layout change: the oldest live layout is
+        // newer than every layout that it knew. If it was a member, its vnodes may then lack data
+        // that has moved.
         let me = self.cx.config.me;
         let was_member = old.node(me).is_some() || new.current().node(me).is_some();
         let missed_a_change = was_member && new.current().version() > old.version();
@@ -142,7 +144,7 @@ impl Node {
             if before.change().is_some() {
                 self.cx.emit(Event::LayoutSuperseded);
             }
-            let history = self.cx.history_update(&before);
+            let history = self.cx.build_history_update(&before);
             let _ = self.cx.replica.record_chosen_layouts(&history);
             self.membership.forget_promise();
         }

@@ -56,7 +56,7 @@ impl Node {
         let Waiter::Peer(from, _) = waiter else {
             return;
         };
-        let (mut response, needs_sync) = match self.cx.handshake_response(from, request) {
+        let (mut response, needs_sync) = match self.cx.build_handshake_response(from, request) {
             Ok(prepared) => prepared,
             Err(rejection) => return self.cx.reply(waiter, ReplicaReply::Rejected(rejection)),
         };

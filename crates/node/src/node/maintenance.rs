@@ -35,7 +35,7 @@ use crate::time::Time;
 impl Node {
     /// When the next report or timeout is due. `None` if this node does no maintenance.
     pub(crate) fn maintenance_due_at(&self) -> Option<Time> {
-        if !self.cx.is_maintaining() {
+        if !self.cx.can_run_maintenance() {
             return None;
         }
         let expiry = self.cx.pending_request_deadlines();
@@ -48,7 +48,7 @@ impl Node {
     /// Handles the reports and timeouts that are due. They do not wait for the scheduler.
     pub(crate) fn on_maintenance(&mut self) {
         let now = self.cx.now;
-        if !self.cx.is_maintaining() {
+        if !self.cx.can_run_maintenance() {
             return;
         }
         for id in self
@@ -82,7 +82,8 @@ impl Node {
             }
             self.continue_lifecycle();
             self.resume_stalled_logs();
-            // An owner must remain a replica until its Paxos rounds have ended (rule L11).
+            // The final sync is done only after this node's Paxos rounds have ended, because an
+            // owner must remain a replica until then (rule L11).
             let is_final_sync_done = self.anti_entropy.is_final_sync_done(&self.cx)
                 && !self
                     .coordinator
@@ -103,7 +104,7 @@ impl Node {
 
     /// Sends a commit report to a node that has become reachable, and schedules a comparison of the
     /// vnodes that both nodes hold.
-    pub(crate) fn maintenance_peer_up(&mut self, node: NodeId) {
+    pub(crate) fn on_maintenance_peer_up(&mut self, node: NodeId) {
         self.cx.on_region_node_up(node);
         if self.cx.config.maintenance {
             self.cx.report_commits([node]);
@@ -114,7 +115,7 @@ impl Node {
 
     /// Fails all maintenance requests and exchanges that are waiting for a node that has become
     /// unreachable.
-    pub(crate) fn maintenance_peer_down(&mut self, node: NodeId) {
+    pub(crate) fn on_maintenance_peer_down(&mut self, node: NodeId) {
         for id in self
             .cx
             .pending_requests_matching(|pending| pending.of == node)
@@ -129,7 +130,7 @@ impl Node {
     }
 
     /// Handles a reply if it belongs to a maintenance request, and returns whether it did.
-    pub(crate) fn on_maintenance_reply(
+    pub(crate) fn try_handle_maintenance_reply(
         &mut self,
         from: NodeId,
         id: RequestId,
@@ -262,8 +263,8 @@ impl Node {
         self.cx.record_peer_clock(from, &report);
         if let Some(peer) = self.cx.peers.get_mut(&from) {
             let is_first = peer.secret.replace(report.secret).is_none();
-            // Send the peer a new report, because it ignored all reports while this node was not in
-            // its layouts.
+            // Send the peer a new report after its first one. Until this node appeared in the
+            // peer's layouts, the peer ignored its reports.
             peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
             let has_restarted = !is_first && self.cx.replica.peer_run_id(from) != report.open;
             peer.full = report
@@ -275,7 +276,8 @@ impl Node {
             if peer.health.on_report(health, self.cx.now) {
                 self.cx.count_health_votes();
             }
-            // For a monitored peer, this node detects the lost connection itself.
+            // Treat an idle peer as reconnected if it has restarted or lost its connection. For a
+            // monitored peer, this node detects a lost connection itself.
             if (has_restarted || previous_disconnects != report.disconnects)
                 && self.cx.monitoring.is_idle(from)
             {
@@ -325,9 +327,14 @@ impl Node {
     /// Handles a maintenance request from another node, or from this node itself.
     pub(crate) fn on_maintenance_request(&mut self, waiter: Waiter, message: MaintenanceRequest) {
         let reply = match message {
-            _ if self.anti_entropy.rejects_during_stream(&self.cx, &message) => Err(
-                Rejection::Recovering("streaming the partition from another replica".to_owned()),
-            ),
+            _ if self
+                .anti_entropy
+                .should_reject_during_stream(&self.cx, &message) =>
+            {
+                Err(Rejection::Recovering(
+                    "streaming the partition from another replica".to_owned(),
+                ))
+            }
             MaintenanceRequest::CommitReport(report) => {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
@@ -375,7 +382,7 @@ impl Node {
             }
             MaintenanceRequest::Reconcile(message) => {
                 let is_for_bootstrap = match waiter {
-                    Waiter::Peer(from, _) => self.cx.needs_for_bootstrap(from, message.vnode),
+                    Waiter::Peer(from, _) => self.cx.is_needed_for_bootstrap(from, message.vnode),
                     Waiter::Local(_) => false,
                 };
                 let class = WorkClass::for_exchange(message.is_routine);
@@ -417,7 +424,8 @@ impl Node {
                     &is_obsolete,
                     &mut visited,
                 );
-                // A CRDT keeps some obsolete data until all replicas have its removals.
+                // Queue the purged keys for pruning, because a CRDT keeps some obsolete data until
+                // all replicas have its removals.
                 for (entry, record) in visited {
                     let bucket = entry.bucket;
                     let key = &entry.key;
@@ -441,7 +449,7 @@ impl Node {
             Ok(reply) => ReplicaReply::Maintenance(Box::new(reply)),
             Err(rejection) => ReplicaReply::Rejected(rejection),
         };
-        // The reply must wait for the disk like the result of a read.
+        // Hold the reply until earlier commits are written, as for the result of a read.
         if let Some((waiter, reply)) = self.cx.replica.reply_when_all_written(reply, waiter) {
             self.cx.reply(waiter, reply);
         }

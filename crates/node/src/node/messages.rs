@@ -27,8 +27,8 @@ use crate::replica::write::extensions::LocalWriteError;
 impl Node {
     /// Handles a message from another node.
     pub(crate) fn on_message(&mut self, from: NodeId, mut message: Message) {
-        // This node is about to shut down, and must not store data that it may only partly
-        // understand.
+        // Ignore all messages if the cluster's feature level is unsupported. This node is about to
+        // shut down, and must not store data that it may only partly understand.
         if self.unsupported_feature_level.is_some() {
             return;
         }
@@ -92,9 +92,10 @@ impl Node {
         {
             return self.cx.reject_wrong_layout(from, id);
         }
-        // This node is not a replica for the key, so no read would ever find what it stored.
+        // Reject the request if this node is not a replica for the key, because no read would find
+        // the data here.
         if !owns_request_target {
-            // The sender may know a bucket that this node does not know yet.
+            // Request the sender's bucket table, in case it has a bucket that is unknown here.
             self.cx.retry_bucket_table(from);
             // The sender may not know yet that an earlier layout has retired. In that
             // layout, this node may have been a replica.
@@ -157,8 +158,8 @@ impl Node {
         header: &Header,
         request: ReplicaRequest,
     ) {
-        // A request has a deadline if a client is waiting for it. Other requests, such as handoff
-        // and repair, are also served in superseded generations.
+        // Check whether a client is waiting for the request, which a deadline indicates. Other
+        // requests, such as handoff and repair, are served even in superseded bucket generations.
         let is_awaited = || match waiter {
             Waiter::Peer(..) => header.timeout_ms > 0,
             Waiter::Local(id) => self.coordinator.request_deadline(id).is_some(),
@@ -209,9 +210,9 @@ impl Node {
                 self.resume_schema_waiters();
             }
             ReplicaRequest::Buckets(message) => {
-                let table = self.cx.bucket_table_reply(&message);
-                // No other node requests the bucket table of a sender that is in no live layout, so
-                // request it here.
+                let table = self.cx.build_bucket_table_reply(&message);
+                // Request the sender's bucket table if the sender is in no live layout, because no
+                // other node will.
                 if let Waiter::Peer(from, _) = waiter
                     && !self.cx.peers.contains_key(&from)
                     && message.digest != self.cx.buckets.digest()
@@ -287,8 +288,8 @@ impl Node {
                             .on_scan(&mut self.cx, Waiter::Local(id), deadline, &scan);
                     }
                 }
-                // This is the read that precedes a parked write, and must not wait behind later
-                // writes.
+                // Run the pre-read of a previously parked write immediately. It must not wait
+                // behind later writes.
                 LocalMessage::Request(id, request) if self.coordinator.has_waited_for_disk(id) => {
                     self.on_own_request(id, request, DispatchKind::Resumed);
                 }
@@ -373,8 +374,8 @@ impl Node {
         self.cx.timeouts.record_response(self.cx.now, id, from);
         if self
             .handoff
-            .on_handoff_reply(&mut self.cx, from, id, &reply)
-            || self.on_maintenance_reply(from, id, &mut reply)
+            .try_handle_handoff_reply(&mut self.cx, from, id, &reply)
+            || self.try_handle_maintenance_reply(from, id, &mut reply)
         {
             return;
         }
@@ -399,8 +400,8 @@ impl Node {
             .proposers
             .on_connection_changed(&self.cx, node);
         self.coordinator.shutdown.on_down(node);
-        // A proposer can be waiting for a node that is not a peer, because no live layout contains
-        // it yet.
+        // Notify the layout proposer even if the node is not a peer. The proposer may be waiting
+        // for a node that no live layout contains yet.
         self.membership.on_node_lost(&mut self.cx, node);
         self.respond_to_ended_proposals();
         self.lose_peer(node);
@@ -424,7 +425,7 @@ impl Node {
         self.cx.timeouts.forget_peer(node);
         self.cx.drop_jobs_from_peer(node);
         self.handoff.restart_for_target(&mut self.cx, node);
-        self.maintenance_peer_down(node);
+        self.on_maintenance_peer_down(node);
         self.membership.on_node_lost(&mut self.cx, node);
         self.respond_to_ended_proposals();
         self.coordinator.on_replica_lost(&mut self.cx, node);

@@ -204,8 +204,8 @@ impl Node {
         let is_wake = matches!(input, Input::Wake);
         match input {
             Input::Request(caller, mut header, request) => {
-                // Only a forwarding node may force a request on an owner that is deferring to
-                // another.
+                // Clear this flag on client requests. Only a forwarding node may force a request on
+                // an owner that is deferring to another owner.
                 header.is_last_resort = false;
                 // Bulk listings do not count as load, or an export or backup would throttle itself.
                 let is_bulk_listing = match &request {
@@ -278,7 +278,7 @@ impl Node {
                     self.cx.request_bucket_table(node);
                     self.cx.send_handshakes();
                     self.coordinator.on_reconnect(&mut self.cx, node);
-                    self.maintenance_peer_up(node);
+                    self.on_maintenance_peer_up(node);
                 }
             }
             Input::Down(node) => {
@@ -299,7 +299,8 @@ impl Node {
                     self.commit_report_at = now;
                 }
                 self.cx.replica.set_full(full);
-                // A full peer can free space only if this node confirms its tombstones.
+                // Count a peer's full disk as low space too, because that peer can free space only
+                // if this node confirms its tombstones.
                 let is_low_on_space = host_stats.is_low_on_space()
                     || self
                         .cx

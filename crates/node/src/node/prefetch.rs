@@ -76,7 +76,8 @@ impl Node {
         };
         let default_deadline = now.after(limits.timeout);
         match request {
-            // The replica needs the write even if its client is no longer waiting.
+            // Keep a merge parked past its deadline, because the replica needs the write even if
+            // the client is no longer waiting.
             ReplicaRequest::Merge(_) => request_deadline
                 .unwrap_or(default_deadline)
                 .max(default_deadline),
@@ -232,8 +233,8 @@ impl Node {
                     self.resume_request(waiter, header, request, waited)
                 }
             }
-            // A write reaches the replica as a local message, which must be handled before the next
-            // request.
+            // Process local messages now, so that a resumed write reaches the replica before the
+            // next request does.
             self.process_local_messages();
         }
     }

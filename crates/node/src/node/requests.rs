@@ -82,7 +82,7 @@ impl Node {
 
     /// Makes the owners of linearizable vnodes finish the logs that have stalled on this node.
     pub(crate) fn resume_stalled_logs(&mut self) {
-        for get in self.cx.gets_for_stalled_logs() {
+        for get in self.cx.build_gets_for_stalled_logs() {
             self.cx.emit(Event::StalledLogResumed);
             self.begin_request(ReplyTo::Internal, Header::default(), Request::Get(get));
         }

@@ -63,7 +63,7 @@ impl Node {
         }
         let reply = match &mut queued.job {
             Job::Scan(scan) => scan.run_next_slice(&mut self.cx.replica, units),
-            Job::Root(message) => self.cx.replica.root_reply(message, units),
+            Job::Root(message) => self.cx.replica.build_root_reply(message, units),
             Job::Roots(roots) => roots.run_next_slice(now, &mut self.cx.replica, units),
             Job::Stream(message) => {
                 Some(self.anti_entropy.read_stream_page(&self.cx, message, units))

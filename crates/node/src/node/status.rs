@@ -65,7 +65,8 @@ impl Node {
         }
         if let Some(symptom) = self.symptom()
             && self.cx.health.avoids(self.cx.config.me)
-            // If several nodes are slow, they may simply be the replicas of a hot key.
+            // Count slowness only if no other node is avoided. Several slow nodes may simply be the
+            // replicas of a hot key.
             && (symptom != Symptom::Slow || self.avoided().len() == 1)
         {
             return Err(format!("unhealthy: {}", symptom.text()));
@@ -209,7 +210,7 @@ impl Node {
             .host_stats
             .links
             .iter()
-            // The measurements of idle peers are outdated.
+            // Skip idle peers, whose measurements are outdated.
             .filter(|(node, _)| !self.cx.monitoring.is_idle(**node))
             .map(|(node, link)| {
                 let round_trips = if self.cx.is_in_own_region(*node) {
@@ -235,7 +236,7 @@ impl Node {
             exchange_rounds: totals.rounds,
             exchange_bytes: totals.bytes,
             keys_with_tombstones: 0,
-            missing_value_checks_active: self.cx.replica.check_queue_len() as u64,
+            missing_value_checks_active: self.cx.replica.queued_check_count() as u64,
             corrupt_keys: self.cx.replica.corrupt_key_count(),
             recovering: self.recovering_vnodes() as u64,
             catching_up: self.anti_entropy.vnodes_catching_up(&self.cx) as u64,
@@ -310,8 +311,8 @@ impl Node {
         (space != ExpiredDataUsage::default()).then_some(space)
     }
 
-    /// Returns the bucket that has gained the most keys without a TTL, among the buckets whose
-    /// clients expect eviction.
+    /// Among the buckets whose clients expect eviction, returns the one that has gained the most
+    /// non-expiring keys.
     pub(crate) fn keys_without_ttl(&self) -> Option<NonExpiringKeyStats> {
         let (bucket, keys) = self
             .cx

@@ -37,8 +37,8 @@ use crate::time::Time;
 const IN_FLIGHT_MAX: usize = 32;
 /// The delay before retrying a failed repair.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
-/// A dot that no node creates. It is added to each vote to identify the intact replicas, which
-/// report it as unseen while the others abstain.
+/// A sentinel dot that no node creates. It is added to each vote request to identify the intact
+/// replicas: they report it as unseen, whereas other replicas abstain.
 const NEVER_GENERATED: (u128, u64) = (0, 1);
 
 /// The worker that repairs corrupt records.
@@ -65,7 +65,7 @@ struct RecordRepairTask {
 
 impl RecordRepairTask {
     /// Returns the record to merge into the corrupt one, or `None` if too few nodes have responded.
-    fn repaired_record(&self, me: NodeId, replicas: &[NodeId]) -> Option<Record> {
+    fn build_repaired_record(&self, me: NodeId, replicas: &[NodeId]) -> Option<Record> {
         let others = replicas.iter().filter(|node| **node != me);
         let is_intact = |node: &NodeId| {
             let vote = self.votes.get(node);
@@ -346,7 +346,7 @@ impl RecordRepairer {
         if !self.have_all_acked_writes(cx, *vnode, &repair.votes.keys().copied().collect()) {
             return Err(Cause::abnormal("too few replicas returned an intact copy"));
         }
-        let Some(record) = repair.repaired_record(cx.config.me, &cx.primaries(*vnode)) else {
+        let Some(record) = repair.build_repaired_record(cx.config.me, &cx.primaries(*vnode)) else {
             return Err(Cause::expected(
                 "the replies do not determine the record yet",
             ));

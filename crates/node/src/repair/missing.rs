@@ -99,7 +99,8 @@ impl Worker for MissingValueChecker {
     /// Due immediately (`Time::default()` is in the past) if a key awaits a check and the
     /// concurrency limit allows one.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let can_begin = cx.replica.check_queue_len() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
+        let can_begin =
+            cx.replica.queued_check_count() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
         can_begin.then_some(Time::default())
     }
 

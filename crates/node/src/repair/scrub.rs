@@ -194,7 +194,8 @@ impl Scrubber {
             return;
         };
         let vnode = pass.vnode;
-        // The vnode may have been moved away since, and possibly back again.
+        // Check that the scrub is still running. The vnode may have left this node since the last
+        // slice, even if it has returned.
         if !cx.replica.is_scrubbing(vnode) {
             return;
         }
@@ -203,7 +204,8 @@ impl Scrubber {
             return cx.replica.cancel_scrub(vnode);
         }
         let result = match &pass.step {
-            // A dropped bucket's leaves remain until they are purged, so the sums would differ.
+            // Wait while a bucket is being purged. Its leaves remain until the purge ends, so the
+            // hash sums would differ.
             _ if cx.jobs.is_purging() => ScrubStepResult::Blocked,
             ScrubPhase::Records => pass.sum_records(cx, visit),
             ScrubPhase::Leaves => pass.sum_leaves(cx),
@@ -350,7 +352,7 @@ impl ScrubPass {
                 next = Some(KeyRef::new(vnode, entry.bucket, &entry.key).row());
                 break;
             }
-            // A key that is marked as corrupt gets its leaf when it is repaired.
+            // Skip keys that are marked as corrupt. Their repair writes the leaf.
             if cx.replica.is_corrupt(vnode, entry.bucket, &entry.key) == Ok(false)
                 && let Ok(record) = Record::decode(&entry.record)
                 && cx
@@ -391,8 +393,9 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
         return Ok(1);
     }
     match cx.replica.load_record(vnode, bucket, key) {
-        // The leaf implies live values, so they were lost. In a dropped bucket, however, a failed
-        // purge may have left the leaf behind, and the next arm deletes it.
+        // A leaf without live values means that the values were lost, so mark the key as corrupt.
+        // Dropped buckets are the exception: a failed purge may have left the leaf behind, and the
+        // next match arm deletes it.
         Ok(record)
             if record.live().is_empty()
                 && !cx.buckets.is_generation_dropped(bucket, vnode.keyspace) =>

@@ -14,7 +14,8 @@ use crate::replica::write::merge::MergeSource;
 
 /// A log counts as stalled after this many calls to [`Replica::stalled_logs`] without a vote.
 const STALLED_AFTER_CHECKS: u32 = 5;
-/// The maximum number of such calls between two attempts to resume a large stalled log.
+/// The maximum backoff between two attempts to resume a large stalled log, in calls to
+/// [`Replica::stalled_logs`].
 const STALLED_AFTER_CHECKS_MAX: u32 = 120;
 
 /// A log above this size is *large*: an acceptor reports its size before sending it in a promise.

@@ -35,8 +35,8 @@ pub(super) struct CommitTracker<W> {
     last: CommitSeq,
     /// The last commit that has requested a sync.
     last_to_sync: CommitSeq,
-    /// For each input with pending commits: the watermark that completes them, and the input's
-    /// time.
+    /// For each node input that has pending commits: the watermark at which these commits are
+    /// durable, and the time of the input.
     stamps: VecDeque<(DurableWatermark, Time)>,
     /// The last commits that the disk has written and synced.
     durable_up_to: DurableWatermark,

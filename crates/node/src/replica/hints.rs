@@ -82,8 +82,8 @@ impl<W> Replica<W> {
     /// creates the dots with a vnode of its own (rule R9). It stores the change as a hint for each
     /// of `targets`. Without targets, it stores nothing and returns no [`CommitBarrier`].
     ///
-    /// The write sees the key's values in the hints for `all_targets`, the targets of all hints on
-    /// this node. A put without a context replaces those values.
+    /// The write sees the key's values in all hints on this node, whose target nodes are
+    /// `all_targets`. A put without a context replaces those values.
     ///
     /// # Errors
     /// As for [`Replica::store_hint`], if none of the hints can be stored.

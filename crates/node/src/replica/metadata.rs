@@ -53,8 +53,9 @@ impl<W> Replica<W> {
                 }
             }
         }
-        // The witnesses of a retired layout receive no more reports. This commit's number lets them
-        // recognize any disk that still has that layout as outdated (rule R2).
+        // Give the commit a number if it retires a layout. That layout's witnesses receive no more
+        // reports, and the number lets them detect a disk that was rolled back to the retired
+        // layout (rule R2).
         if retires_layout {
             self.rollback.number_commit(&mut batch);
         }

@@ -97,9 +97,9 @@ pub(crate) struct Replica<W> {
     /// whether they were deleted or lost (rule R3), and ignores vnodes that this node no longer
     /// holds.
     awaiting_check: BTreeMap<OwnedKey, BTreeSet<Dot>>,
-    /// The dots of values that recent missing-value checks found to be deleted. A record that had
-    /// to wait for a check is sent again later, and would have to wait again if the tombstones were
-    /// purged in between. This set avoids that wait, but the check itself is still repeated.
+    /// The dots of values that recent missing-value checks found to be deleted. A record that was
+    /// deferred for such a check is resent later. This set lets it merge without a second wait,
+    /// even if the tombstones were purged in between. The check itself still runs again.
     found_deleted: BTreeSet<Dot>,
     rng: ChaCha12Rng,
     /// Which commits are on disk, and which requests wait for them.

@@ -86,7 +86,7 @@ const ACTORS_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Session {
     /// The dots of the values that the session has read or written, and has not seen removed. This
-    /// includes expired values, and the markers of deletes that win by their timestamps.
+    /// includes expired values and last-write-wins delete markers.
     pub(crate) shown: DotSet,
     /// The dots in `shown` that ever had an expiry time, grouped by the greatest one seen.
     expiry_times: BTreeMap<ExpiryTime, DotSet>,
@@ -98,7 +98,8 @@ pub(crate) struct Session {
     removed_summary: DotSet,
     /// Whether the session has seen more than the other fields record.
     is_truncated: bool,
-    /// Whether the session has dropped removals that all primaries have, but that a hint may lack.
+    /// Whether reads need a response from a primary. Set once the session has forgotten removals
+    /// that all primaries have, because a fallback's hint may still lack them.
     needs_primary: bool,
     /// The fallbacks whose hints may be the only copies of writes that the session has seen.
     hint_holders: BTreeSet<NodeId>,
@@ -230,7 +231,8 @@ impl Session {
 
     /// Merges in the state that another request of the same session has produced.
     pub(crate) fn join(&mut self, other: Session) {
-        // One request may have seen a value whose removal the other one does not remember exactly.
+        // Truncate the session if one request has seen a value that may be among the other
+        // request's summarized removals.
         self.is_truncated |= other.is_truncated
             || !self.ambiguous_dots(&other.shown).is_empty()
             || !other.ambiguous_dots(&self.shown).is_empty();
@@ -261,11 +263,11 @@ impl Session {
         self.knows_key |= other.knows_key;
         self.hint_holders.extend(other.hint_holders);
         self.removed_summary.join(&other.removed_summary);
-        self.bound_removals();
+        self.summarize_old_removals();
     }
 
     /// Keeps only the latest removals exactly, so that a session that only writes stays small.
-    fn bound_removals(&mut self) {
+    fn summarize_old_removals(&mut self) {
         let mut older = DotSet::new();
         for (actor, intervals) in self.removed.iter() {
             let excess = intervals.len().saturating_sub(INTERVALS_MAX);
@@ -273,7 +275,8 @@ impl Session {
                 older.insert_interval(actor, first, last);
             }
         }
-        // A read that finds an ambiguous value queries only primaries.
+        // Truncate the session if it summarizes removals while it depends on hints. A read resolves
+        // an ambiguous value by querying only primaries, so it would miss the hints.
         self.is_truncated |= !older.is_empty() && !self.hint_holders.is_empty();
         self.removed.subtract(&older);
         older.join(&self.removed_summary);
@@ -322,8 +325,8 @@ impl Session {
         ambiguous
     }
 
-    /// Whether the session cannot tell if it has seen a later state than the [`tracked_dots`] in
-    /// `live`.
+    /// Whether the session is unsure if it has seen any of these values removed. `live` returns the
+    /// values' [`tracked_dots`].
     pub(crate) fn is_ambiguous_about(&self, live: impl FnOnce() -> DotSet) -> bool {
         self.is_truncated
             || (!self.removed_summary.is_empty() && !self.ambiguous_dots(&live()).is_empty())
@@ -361,9 +364,9 @@ impl Session {
         Some(Context::new(self.replaces.iter().copied()).removed().into())
     }
 
-    /// The minimum timestamp for a write of this session, so that it is later than everything the
-    /// session has seen. 0 if the latest timestamp that it has seen is far ahead of `now_ms`,
-    /// because then some clock was wrong.
+    /// The minimum timestamp that orders a write after everything that this session has seen.
+    /// Returns 0 if the session's latest timestamp is far ahead of `now_ms`, which means that some
+    /// clock was wrong.
     pub(crate) fn not_before_ms(&self, now_ms: u64) -> u64 {
         let latest = Timestamp {
             ms: self.latest_ms,
@@ -406,7 +409,7 @@ impl Session {
         session.removed.join(&absent);
         session.removed.join(&self.removed);
         session.latest_ms = session.latest_ms.max(self.latest_ms);
-        session.bound_removals();
+        session.summarize_old_removals();
         session
     }
 
@@ -440,7 +443,7 @@ impl Session {
     }
 
     /// Call this before the session sees writes that only these fallbacks may have.
-    pub(crate) fn note_hints_on(&mut self, fallbacks: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn add_hint_holders(&mut self, fallbacks: impl IntoIterator<Item = NodeId>) {
         self.hint_holders.extend(fallbacks);
     }
 }

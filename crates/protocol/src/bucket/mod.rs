@@ -35,8 +35,9 @@ pub use updates::{PropertyUpdates, UpdateStamp};
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
 pub const BUCKETS_MAX: usize = 10_000;
-/// The maximum number of entries that match the buckets of one limited credential (see
-/// [`Principal::buckets`](crate::Principal::buckets)), so that one client cannot fill the table.
+/// The maximum number of bucket table entries for one credential that is limited to certain buckets
+/// (see [`Principal::buckets`](crate::Principal::buckets)). It keeps one client from filling the
+/// table.
 pub const LIMITED_BUCKETS_MAX: usize = BUCKETS_MAX / 10;
 /// The name prefix of the buckets that are reserved for the cluster's own data.
 pub const RESERVED_PREFIX: &str = "quorate.";
@@ -190,8 +191,8 @@ pub struct Properties {
     pub consistency: Consistency,
     /// The name of the bucket's [`Keyspace`], if the client specified one. Fixed at creation.
     pub keyspace_name: Option<String>,
-    /// The salt that distinguishes the bucket's [`Keyspace`] from altered keyspaces with the same
-    /// initial properties. Fixed at creation.
+    /// A salt for the bucket's [`Keyspace`]. It distinguishes the keyspace from older ones that had
+    /// the same initial properties but whose replication has since changed. Fixed at creation.
     pub keyspace_salt: u16,
 }
 
@@ -238,8 +239,8 @@ pub struct BucketEntry {
     /// The number of [clears](BucketAction::Clear) since the creation. Each adds 1 to the
     /// generation, so the bucket was created in generation `generation - clears`.
     pub clears: u32,
-    /// The bucket's name. It must follow the fields above, so that the derived order is the merge
-    /// order, in which the greater entry wins.
+    /// The bucket's name. This field must be declared after those above, because a merge picks the
+    /// greater entry by the derived `Ord`.
     pub name: String,
     /// The earlier generations that nodes retain. `None` if all of them were dropped.
     pub superseded: Option<SupersededGenerations>,
@@ -463,16 +464,18 @@ impl BucketDescription {
         self.created || self.kind != BucketKind::default().name()
     }
 
-    /// Whether a backup or export must include the bucket's properties. This also applies to a
-    /// bucket that was never created, if the `default` keyspace was altered.
+    /// Whether a backup or export must include the bucket's properties. This is true even for an
+    /// implicitly created bucket if the replication of the `default` keyspace was changed.
     #[must_use]
     pub fn has_own_properties(&self) -> bool {
         self.has_fixed_kind() || self.regions.is_some() || self.n != DEFAULT_REPLICAS
     }
 
     /// Returns the properties by name, in the form that [`PropertyChanges::set`] parses. Unset
-    /// properties are omitted. Backups and exports contain this list and earlier versions reject
-    /// unknown names, so a new property must be listed only when it is set.
+    /// properties are omitted.
+    ///
+    /// A newly added property must also be omitted when unset, because backups and exports contain
+    /// this list, and older releases reject unknown names.
     #[must_use]
     pub fn properties(&self) -> Vec<(&'static str, String)> {
         let mut properties = vec![("kind", self.kind.clone()), ("n", self.n.to_string())];
@@ -711,6 +714,7 @@ pub struct BucketDescription {
     pub keyspace_id: KeyspaceId,
     /// The home region, which has the write owners. `None` if the bucket has no replicas.
     pub home: Option<String>,
-    /// `false` if writes get "bucket not found" until a client creates the bucket explicitly.
+    /// Whether the bucket accepts writes. If not, writes fail with "bucket not found" until a
+    /// client creates it explicitly.
     pub accepts_writes: bool,
 }

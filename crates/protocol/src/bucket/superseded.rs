@@ -70,9 +70,9 @@ impl BucketEntry {
             && self.current_properties() == other.current_properties()
     }
 
-    /// Merges two entries of a bucket. The greater one wins, and keeps all generations of both that
-    /// neither has dropped. The result is explicit if either entry is. Updates of the same
-    /// creation merge per property, even if a clear separates their generations.
+    /// Merges two entries of a bucket. The greater entry wins. The result retains every earlier
+    /// generation that neither entry has dropped, and is explicit if either entry is. If both
+    /// entries stem from the same creation, their updates merge per property, even across a clear.
     ///
     /// If the entries stem from different creations, the loser's updates are discarded. This is
     /// not associative, because a later version or a clear of the loser can still win.
@@ -115,8 +115,9 @@ impl BucketEntry {
         }
     }
 
-    /// The generation in which the bucket was created, and its fixed properties. Conflicting
-    /// creations can share a generation, and the updates of one may be invalid for the other.
+    /// Identifies the bucket's creation by its generation and its fixed properties. The generation
+    /// alone is not enough, because conflicting creations can share one, and their updates must not
+    /// be merged.
     fn creation_identity(&self) -> (u32, Option<Properties>) {
         let created_in = self.generation.saturating_sub(self.clears);
         (created_in, self.fixed_properties())

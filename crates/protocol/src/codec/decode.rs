@@ -52,15 +52,16 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<D> {
         deserialize_identifier deserialize_any deserialize_ignored_any
     }
 
-    // Lists go to `deserialize_any`, because `deserialize_seq` also reads a byte string as a list
-    // of numbers. The limit for values in a request would count that list as one value.
+    // Decode lists with `deserialize_any`. `deserialize_seq` would also accept a byte string as a
+    // list of numbers, which would bypass the limit on values per request.
     forward! {
         deserialize_seq() => deserialize_any(), Adapter;
         deserialize_tuple(_: usize) => deserialize_any(), Adapter;
         deserialize_tuple_struct(_: Name, _: usize) => deserialize_any(), Adapter;
         deserialize_struct(_: Name, _: Names) => deserialize_any(), StructVisitor;
         deserialize_map() => deserialize_map(), Adapter;
-        // `deserialize_bool` also reads nil, and rejects a string without quoting it.
+        // Decode unit with `deserialize_bool`, which accepts nil and does not quote an unexpected
+        // string in its error.
         deserialize_unit() => deserialize_bool(), std::convert::identity;
         deserialize_option() => deserialize_option(), Adapter;
         deserialize_newtype_struct(name: Name) => deserialize_newtype_struct(name), Adapter;

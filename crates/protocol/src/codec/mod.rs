@@ -43,8 +43,8 @@ pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
     let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
     decoder.set_max_depth(DEPTH_MAX);
     let value = T::deserialize(Adapter(&mut decoder)).map_err(|error| error.to_string())?;
-    // The decoder does not expose its position, so probe it: reading a marker fails only at the end
-    // of the input.
+    // Detect trailing bytes by trying to read one more value, because the decoder does not expose
+    // its position. Reading the type marker fails only at the end of the input.
     match bool::deserialize(&mut decoder) {
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
         _ => Err("trailing bytes".to_owned()),

@@ -197,7 +197,8 @@ fn restore_more(
         return Err(Error::invalid("invalid restore payload"));
     }
     let mut value = existing.clone();
-    // Copying the value consumes the remaining budget, so a request can do it only once.
+    // Charge the whole remaining budget for copying the value, so that a request can copy it only
+    // once.
     budget.spend_steps(budget.steps())?;
     value.insert_items(part);
     buffer.replace_value(value, buffer.expires_ms);

@@ -54,7 +54,7 @@ pub(super) enum Range<'a> {
     Names(Bound<LexBound<'a>>, Bound<LexBound<'a>>),
 }
 
-fn score_bound(raw: &[u8]) -> Result<Bound<Score>, Error> {
+fn parse_score_bound(raw: &[u8]) -> Result<Bound<Score>, Error> {
     let score = |raw: &[u8]| {
         // Redis treats an empty bound as 0.
         let number = if raw.is_empty() {
@@ -71,7 +71,7 @@ fn score_bound(raw: &[u8]) -> Result<Bound<Score>, Error> {
     }
 }
 
-fn name_bound(text: &[u8]) -> Result<Bound<LexBound<'_>>, Error> {
+fn parse_lex_bound(text: &[u8]) -> Result<Bound<LexBound<'_>>, Error> {
     match text {
         b"-" => Ok(Bound::Excluded(LexBound::First)),
         b"+" => Ok(Bound::Excluded(LexBound::Last)),
@@ -97,8 +97,8 @@ impl<'a> Range<'a> {
         let index = |text| number(text).ok_or(Error::NOT_INTEGER);
         Ok(match by {
             RangeKind::Rank => Range::Ranks(IndexRange(index(min)?, index(max)?)),
-            RangeKind::Score => Range::Scores(score_bound(min)?, score_bound(max)?),
-            RangeKind::Name => Range::Names(name_bound(min)?, name_bound(max)?),
+            RangeKind::Score => Range::Scores(parse_score_bound(min)?, parse_score_bound(max)?),
+            RangeKind::Name => Range::Names(parse_lex_bound(min)?, parse_lex_bound(max)?),
         })
     }
 

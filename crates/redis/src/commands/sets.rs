@@ -102,8 +102,8 @@ fn sadd(
     if let RedisValue::Set(elements) = buffer.get_or_insert(RedisValue::Set(BTreeSet::new())) {
         elements.extend(requested.clone().cloned());
     }
-    // Record existing elements as added too, so that they survive a concurrent removal in another
-    // region.
+    // Record every requested element as added, even if it was in the set, so that it survives a
+    // concurrent removal in another region.
     let changes = requested.map(|element| (element.clone(), true));
     buffer.changes.elements.extend(changes);
     Ok(Reply::count(new.len()))

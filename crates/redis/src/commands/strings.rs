@@ -143,8 +143,8 @@ fn getex(
 
 /// Whether a `SET` with these arguments is independent of the current value.
 fn is_blind(arguments: &[Bytes]) -> bool {
-    // Accept a plain value, or a value with an expiry option, which is the only option that takes
-    // an argument.
+    // Accept only `value` and `value <expiry option> <time>`. Expiry options are the only options
+    // followed by a number.
     matches!(arguments, [_]) || matches!(arguments, [_, _, time] if number(time).is_some())
 }
 

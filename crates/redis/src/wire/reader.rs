@@ -101,10 +101,10 @@ impl CommandReader {
     ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         while let Some(first) = self.unfinished.first().or(received.first()).copied() {
             let is_complete = match (self.length, self.missing, first) {
-                (Some(length), ..) => self.take_argument(received, length),
-                (None, 0, b'*') => self.take_count(received, limits)?,
+                (Some(length), ..) => self.try_read_argument(received, length),
+                (None, 0, b'*') => self.try_read_argument_count(received, limits)?,
                 (None, 0, _) => return self.take_inline(received, limits),
-                (None, _, b'$') => self.take_length(received, limits)?,
+                (None, _, b'$') => self.try_read_argument_length(received, limits)?,
                 (None, _, other) => return Err(ProtocolError::NoWord(char::from(other))),
             };
             if !is_complete {
@@ -130,7 +130,11 @@ impl CommandReader {
         self.missing > 0 || !self.unfinished.is_empty()
     }
 
-    fn take_count(&mut self, received: &mut &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
+    fn try_read_argument_count(
+        &mut self,
+        received: &mut &[u8],
+        limits: &Limits,
+    ) -> Result<bool, ProtocolError> {
         let Some(count) = self.take_number(received, ProtocolError::Count)? else {
             return Ok(false);
         };
@@ -142,7 +146,7 @@ impl CommandReader {
         Ok(true)
     }
 
-    fn take_length(
+    fn try_read_argument_length(
         &mut self,
         received: &mut &[u8],
         limits: &Limits,
@@ -159,7 +163,7 @@ impl CommandReader {
     }
 
     /// Reads an argument and its trailing CRLF. Returns whether it is complete.
-    fn take_argument(&mut self, received: &mut &[u8], length: usize) -> bool {
+    fn try_read_argument(&mut self, received: &mut &[u8], length: usize) -> bool {
         let argument = &mut self.unfinished;
         let (arrived, rest) = received.split_at(received.len().min(length + 2 - argument.len()));
         *received = rest;

@@ -27,8 +27,8 @@ pub struct ReplyWriter {
     version: Version,
     /// Whether arrays are pub/sub push messages.
     is_push: bool,
-    /// The unwritten replies and open lists, innermost last. The flag indicates whether each pair
-    /// in the list is written as a nested list.
+    /// A stack of the unwritten replies at each nesting level, innermost last. The flag is set if
+    /// that level's pairs are written as two-element arrays.
     lists: Vec<(std::vec::IntoIter<Reply>, bool)>,
     /// A large bulk string to yield after the current chunk.
     text: Option<Bytes>,

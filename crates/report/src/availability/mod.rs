@@ -55,7 +55,7 @@ pub struct Outage {
 impl Availability {
     /// Returns full availability if all nodes have responded and none is restricted. Otherwise
     /// returns `None`, and the caller must use [`Availability::new`].
-    pub(crate) fn if_unrestricted(status: &ClusterStatus, layout: &Layout) -> Option<Self> {
+    pub(crate) fn full_if_unrestricted(status: &ClusterStatus, layout: &Layout) -> Option<Self> {
         let is_unrestricted =
             status.silent.is_empty() && status.nodes.iter().all(permissions::is_unrestricted);
         is_unrestricted.then(|| Availability {

@@ -83,7 +83,7 @@ impl Cluster {
             count: 1,
         }];
         let availability = Availability::new(&status, &self.known, &self.cut_off);
-        let shortcut = Availability::if_unrestricted(&status, &self.known.live.current);
+        let shortcut = Availability::full_if_unrestricted(&status, &self.known.live.current);
         assert!(shortcut.is_none_or(|shortcut| shortcut == availability));
         availability
     }

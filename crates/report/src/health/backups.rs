@@ -42,7 +42,8 @@ pub(crate) fn latest_backup_note(nodes: &[NodeOverview]) -> Option<Warning> {
             format!(" A backup is running on {name}.")
         });
     let message = match latest.last_s {
-        // The node may have failed to list the backups, so one could still exist.
+        // Omit the note if the node reports an error. It may have failed to list the backups, so a
+        // backup could still exist.
         0 if latest.error.is_some() => return None,
         0 => format!("No scheduled backup has completed yet.{running}"),
         _ => format!(

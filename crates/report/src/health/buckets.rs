@@ -66,8 +66,8 @@ pub(crate) fn superseded_notes(status: &ClusterStatus) -> impl Iterator<Item = W
     })
 }
 
-/// Returns a note per bucket with keys whose counter totals are near their size limit. A warning
-/// would let any client make `status --check` fail.
+/// Returns a note per bucket that has keys whose counter totals are near their size limit. These
+/// are not warnings, because any client could then make `status --check` fail.
 pub(crate) fn large_counter_notes(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
     let mut buckets: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
     for large in status.nodes.iter().flat_map(|node| &node.large_counters) {

@@ -74,7 +74,7 @@ pub(crate) fn warnings(
             || !regions::is_saturated(links, local_region, &node.region)
     });
     warnings.extend(others.filter_map(|node| unavailable_node_warning(node, nodes, status)));
-    // Joining nodes are not in the overview's layout yet.
+    // Check unreachable joining nodes separately, because they are not in the overview's layout.
     let mut changing: Vec<_> = status.silent.iter().map(String::as_str).collect();
     changing.retain(|name| {
         let mut unreachable = status.nodes.iter().flat_map(|node| &node.unreachable);
@@ -93,8 +93,8 @@ pub(crate) fn warnings(
             .with_nodes(&changing),
         );
     }
-    // An unreachable node needs no further warning if it is down, or if its whole region is
-    // unreachable from the region of the node that reports it, or behind a saturated link.
+    // Skip the warning for an unreachable peer if another warning covers it: the peer is down, or
+    // the link from the observer's region to the peer's region is down or saturated.
     let is_already_reported = |name: &str, observer: &NodeOverview| {
         nodes
             .iter()
@@ -196,7 +196,8 @@ fn unavailable_node_warning(
         let message = format!("{name} has failed: {reason}. Attempting a restart every minute.");
         return Some(Warning::for_node(WarningCode::NodeFailed, name, message).with_cause(reason));
     }
-    // An unhealthy node may not respond in time, so the other nodes report it too.
+    // Look for symptoms in the other nodes' reports, because an unhealthy node may not respond in
+    // time.
     let mut symptoms = status.nodes.iter().flat_map(|observer| &observer.unhealthy);
     if let Some((_, symptom)) = symptoms.find(|(id, _)| *id == node.id.0)
         && node.reason.is_none()
@@ -260,8 +261,8 @@ fn self_reported_warnings(name: &str, reported: &ReportedStatus) -> Vec<Warning>
             ),
         ));
     }
-    // A node becomes active soon after startup, unless it reaches too few peers. A waiting node is
-    // skipped, because its not-ready reason already gives the remedy.
+    // Warn about a node that does not become active soon after startup, which means that it reaches
+    // too few peers. Skip a waiting node, because its not-ready reason includes the remedy.
     let is_stuck = !matches!(
         maintenance.state,
         LifecycleState::Active | LifecycleState::Waiting
@@ -405,7 +406,8 @@ fn secret_mismatch_warning(status: &ClusterStatus) -> Option<Warning> {
     let largest = names.values().map(Vec::len).max().unwrap_or(0);
     let (largest_groups, minorities): (Vec<_>, Vec<_>) =
         names.values().partition(|names| names.len() == largest);
-    // Without a single largest group, any of the nodes may have the wrong file.
+    // If no secret is used by more nodes than any other, list all nodes, because any of them may
+    // have the wrong file.
     let suspects: Vec<&str> = if largest_groups.len() == 1 {
         minorities.into_iter().flatten().copied().collect()
     } else {
@@ -462,7 +464,7 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
     let without_fault = reported
         .iter()
         .filter(|(_, reported)| reported.clock_fault.is_none());
-    // With only two clocks, it is unknown which of them is wrong.
+    // With only two clocks, report both, because there is no majority to show which one is wrong.
     if let [first, last] = clocks[..] {
         if last - first > CLOCK_S_MAX && warnings.is_empty() {
             let names: Vec<&str> = without_fault.map(|(node, _)| node.name.as_str()).collect();
@@ -506,7 +508,7 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
     warnings
 }
 
-/// Warns if the clocks of half of the nodes disagree with the other half along region boundaries.
+/// Warns if the regions split into two groups, each with half of the nodes, whose clocks disagree.
 fn region_clock_conflict(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warning> {
     let mut clocks: Vec<_> = reported
         .iter()

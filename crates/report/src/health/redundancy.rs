@@ -118,9 +118,9 @@ fn shared_host_warnings(layout: &Layout) -> Vec<Warning> {
     warnings
 }
 
-/// Returns one warning for all nodes that are catching up on missed writes. Both sides of a
-/// restored connection report this state. The node that was disconnected is catching up on the most
-/// partitions, so it is listed first.
+/// Returns one warning for all nodes that are catching up on missed writes. After a network
+/// partition heals, nodes on both sides report this state. The node with the most partitions to
+/// catch up on is listed first, because it is the one that was disconnected.
 fn catching_up_warning(status: &ClusterStatus) -> Option<Warning> {
     let mut nodes: Vec<_> = status
         .nodes
@@ -145,8 +145,8 @@ fn catching_up_warning(status: &ClusterStatus) -> Option<Warning> {
     Some(Warning::new(WarningCode::NodeCatchingUp, message).with_nodes(&names))
 }
 
-/// Warns about each running node for which others hold hints. A hint may be the only copy of a
-/// write, so anti-entropy between the replicas does not replace it.
+/// Warns about each running node for which other nodes hold hints. A hint may be the only copy of a
+/// write, so anti-entropy between the replicas cannot make up for an undelivered hint.
 fn pending_hint_warnings(status: &ClusterStatus) -> Vec<Warning> {
     let mut by_target: BTreeMap<&str, Vec<(u64, &str)>> = BTreeMap::new();
     for holder in &status.nodes {

@@ -1,7 +1,7 @@
 //! Notices when the files of an open database are deleted, truncated, moved or unmounted.
 //!
 //! Writes and syncs to such a file still succeed, but the next start would not find their data.
-//! The memtables have everything that a damaged WAL file had, so a flush repairs that damage.
+//! A flush repairs a damaged WAL file, because the memtables still hold all of its data.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::DB;
 
 use super::framing::HEADER_BYTES;
-use crate::directory::{OpenError, failed};
+use crate::directory::{OpenError, io_error};
 use crate::files::{self, DataFile, current_manifest, data_files, is_missing, is_wal_needed};
 use crate::flush::flush_all;
 
@@ -40,14 +40,16 @@ impl LiveFiles {
     pub(crate) fn new(db: &DB) -> Result<Self, OpenError> {
         let path = db.path();
         let mut files = Self {
-            opened: File::open(path).map_err(failed("open", path))?,
+            opened: File::open(path).map_err(io_error("open", path))?,
             manifest: None,
             wals: BTreeMap::new(),
             unchecked: Vec::new(),
             checks_since_pass: 0,
         };
-        files.manifest_damage(path).map_err(failed("read", path))?;
-        files.damaged_wal(db).map_err(failed("read", path))?;
+        files
+            .find_manifest_damage(path)
+            .map_err(io_error("read", path))?;
+        files.find_damaged_wal(db).map_err(io_error("read", path))?;
         Ok(files)
     }
 
@@ -57,14 +59,14 @@ impl LiveFiles {
     /// A description of the damage, with a recovery hint.
     pub(crate) fn check(&mut self, db: &DB) -> Result<(), String> {
         // Ignore I/O errors, which may be transient. If they persist, a write reports them.
-        if let Ok(Some(damage)) = self.irreparable_damage(db) {
+        if let Ok(Some(damage)) = self.find_irreparable_damage(db) {
             return Err(format!(
                 "database files were deleted, truncated, moved or unmounted while the node was \
                  running: {damage}; restore them and restart, or move the data directory aside \
                  and restart to rebuild from other replicas"
             ));
         }
-        if let Ok(Some(wal)) = self.damaged_wal(db) {
+        if let Ok(Some(wal)) = self.find_damaged_wal(db) {
             flush_all(db).map_err(rocksdb::Error::into_string)?;
             tracing::error!(
                 file = %wal.display(),
@@ -75,7 +77,7 @@ impl LiveFiles {
         Ok(())
     }
 
-    fn irreparable_damage(&mut self, db: &DB) -> io::Result<Option<String>> {
+    fn find_irreparable_damage(&mut self, db: &DB) -> io::Result<Option<String>> {
         let dir = db.path();
         let opened = self.opened.metadata()?;
         match dir.metadata() {
@@ -83,13 +85,13 @@ impl LiveFiles {
             Err(error) if !is_missing(&error) => return Err(error),
             _ => return Ok(Some(format!("{} is missing or replaced", dir.display()))),
         }
-        match self.manifest_damage(dir)? {
-            None => self.data_file_damage(db),
+        match self.find_manifest_damage(dir)? {
+            None => self.find_data_file_damage(db),
             damage => Ok(damage),
         }
     }
 
-    fn manifest_damage(&mut self, dir: &Path) -> io::Result<Option<String>> {
+    fn find_manifest_damage(&mut self, dir: &Path) -> io::Result<Option<String>> {
         let path = match current_manifest(dir) {
             Ok(Some(path)) => path,
             Err(error) if !is_missing(&error) => return Err(error),
@@ -97,14 +99,14 @@ impl LiveFiles {
         };
         self.manifest.take_if(|(known, _)| *known != path);
         let (_, tail) = self.manifest.get_or_insert((path.clone(), Tail::default()));
-        // RocksDB may just have switched to a new MANIFEST.
+        // It is not damage if CURRENT has changed: RocksDB has just switched to a new MANIFEST.
         if tail.advance(&path)? || current_manifest(dir)?.as_ref() != Some(&path) {
             return Ok(None);
         }
         Ok(Some(format!("{} is missing or modified", path.display())))
     }
 
-    fn data_file_damage(&mut self, db: &DB) -> io::Result<Option<String>> {
+    fn find_data_file_damage(&mut self, db: &DB) -> io::Result<Option<String>> {
         if self.unchecked.is_empty() {
             self.checks_since_pass += 1;
             if self.checks_since_pass >= CHECKS_BETWEEN_PASSES {
@@ -120,7 +122,8 @@ impl LiveFiles {
             }
         }
         if !suspects.is_empty() {
-            // A compaction may have replaced these files since they were listed.
+            // Check that the files are still live, because a compaction may have replaced them
+            // since they were listed.
             let live = data_files(db)?;
             suspects.retain(|(file, _)| live.contains(file));
         }
@@ -128,12 +131,12 @@ impl LiveFiles {
     }
 
     /// Returns a damaged WAL file that recovery would need.
-    fn damaged_wal(&mut self, db: &DB) -> io::Result<Option<PathBuf>> {
+    fn find_damaged_wal(&mut self, db: &DB) -> io::Result<Option<PathBuf>> {
         for wal in files::list(db.path(), "log")? {
             self.wals.entry(wal).or_default();
         }
         self.wals.retain(|wal, _| is_wal_needed(db, wal));
-        // The second listing finds a file that RocksDB has just created.
+        // List the WAL files again, in case RocksDB has just created one.
         if self.wals.is_empty() && files::list(db.path(), "log")?.is_empty() {
             return Ok(Some(db.path().join("*.log")));
         }

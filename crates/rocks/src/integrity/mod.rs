@@ -13,7 +13,7 @@ use std::path::Path;
 
 use rocksdb::{DB, ErrorKind};
 
-use crate::directory::{Directory, OpenError, failed};
+use crate::directory::{Directory, OpenError, io_error};
 use crate::files::{self, LAST_RUN, current_manifest, data_files, flushed_sequence, is_missing};
 use crate::options::{self, RocksOptions, WalRecovery};
 use framing::Framing;
@@ -44,14 +44,14 @@ pub(crate) struct Verified {
 /// Checks an existing database. Changes no data, and deletes no file.
 pub(crate) fn verify(directory: &Directory, options: &RocksOptions) -> Result<Verified, OpenError> {
     let dir = directory.database_path();
-    let last_run = LastRun::read(&dir).map_err(failed("read", &dir.join(LAST_RUN)))?;
-    if let Some(damage) = manifest_damage(&dir, last_run.as_ref())? {
+    let last_run = LastRun::read(&dir).map_err(io_error("read", &dir.join(LAST_RUN)))?;
+    if let Some(damage) = find_manifest_damage(&dir, last_run.as_ref())? {
         return Err(directory.corruption_error(damage));
     }
     let state = last_run.map_or(WalState::Buffered, |run| run.wal);
     let verified = replay_wal(directory, options, state)?;
-    for file in data_files(&verified.db).map_err(failed("read", &dir))? {
-        if let Some(damage) = file.damage().map_err(failed("read", &dir))? {
+    for file in data_files(&verified.db).map_err(io_error("read", &dir))? {
+        if let Some(damage) = file.damage().map_err(io_error("read", &dir))? {
             return Err(directory.corruption_error(damage));
         }
     }
@@ -59,14 +59,17 @@ pub(crate) fn verify(directory: &Directory, options: &RocksOptions) -> Result<Ve
 }
 
 /// Describes damage to the MANIFEST that RocksDB would not report as corruption.
-fn manifest_damage(dir: &Path, last_run: Option<&LastRun>) -> Result<Option<String>, OpenError> {
-    let Some(path) = current_manifest(dir).map_err(failed("read", &dir.join("CURRENT")))? else {
+fn find_manifest_damage(
+    dir: &Path,
+    last_run: Option<&LastRun>,
+) -> Result<Option<String>, OpenError> {
+    let Some(path) = current_manifest(dir).map_err(io_error("read", &dir.join("CURRENT")))? else {
         return Ok(Some("invalid CURRENT file".to_owned()));
     };
     let name = path.display();
     let framing = match Framing::read(&path) {
         Err(error) if is_missing(&error) => return Ok(Some(format!("{name} is missing"))),
-        result => result.map_err(failed("read", &path))?,
+        result => result.map_err(io_error("read", &path))?,
     };
     if let Some(run) = last_run
         && run.manifest == path
@@ -77,11 +80,12 @@ fn manifest_damage(dir: &Path, last_run: Option<&LastRun>) -> Result<Option<Stri
             framing.valid_bytes, run.manifest_bytes
         )));
     }
-    // A power loss can leave a tail of zeros, which is safe for RocksDB to ignore.
+    // Only nonzero data counts as damage. A power loss can leave a tail of zeros, which RocksDB can
+    // safely ignore.
     if framing.has_invalid_data {
         framing
             .expose_invalid_header(&path)
-            .map_err(failed("write", &path))?;
+            .map_err(io_error("write", &path))?;
     }
     Ok(None)
 }
@@ -93,14 +97,14 @@ fn replay_wal(
     state: WalState,
 ) -> Result<Verified, OpenError> {
     let dir = directory.database_path();
-    let wals = files::list(&dir, "log").map_err(failed("read", &dir))?;
+    let wals = files::list(&dir, "log").map_err(io_error("read", &dir))?;
     let mut sequences = Vec::new();
     let mut newest_wal_start = None;
     for wal in &wals {
-        let framing = Framing::read(wal).map_err(failed("read", wal))?;
+        let framing = Framing::read(wal).map_err(io_error("read", wal))?;
         framing
             .expose_invalid_header(wal)
-            .map_err(failed("write", wal))?;
+            .map_err(io_error("write", wal))?;
         newest_wal_start = framing.sequences.first().copied();
         sequences.extend(framing.sequences);
     }
@@ -109,9 +113,9 @@ fn replay_wal(
         Err(OpenError::Corrupt { what, .. }) => what,
         Err(error) => return Err(error),
         Ok(mut verified) => {
-            // A flush covers only closed WAL files. If it covered the newest remaining file, a
-            // later WAL file must have existed.
-            let flushed = flushed_sequence(&verified.db).map_err(failed("read", &dir))?;
+            // Detect a missing newest WAL file. Only closed WAL files are flushed, so if the newest
+            // remaining file was flushed, a later one must have existed.
+            let flushed = flushed_sequence(&verified.db).map_err(io_error("read", &dir))?;
             if state != WalState::Flushed && newest_wal_start.is_some_and(|start| start <= flushed)
             {
                 verified.loss = Some(DataLoss {
@@ -139,24 +143,26 @@ fn replay_wal(
         });
         return Ok(verified);
     }
-    // The MANIFEST may have lost the record of the flush that replaced the missing WAL file.
-    // Recovery would then delete the tables of that flush.
+    // Refuse to recover if a tracked WAL file is missing. The MANIFEST may have lost the record of
+    // the flush that replaced the file, and recovery would then delete the flushed tables.
     if reason.contains("Missing WAL") {
         return Err(directory.corruption_error(reason));
     }
-    // RocksDB compares sizes only after it has found the file's last batch, so nothing is lost.
-    // This happens when a full disk truncates a write and RocksDB switches to a new file.
+    // Tolerate a WAL size mismatch, which occurs when a full disk truncates a write and RocksDB
+    // switches to a new file. Nothing is lost, because RocksDB compares sizes only after it has
+    // found the file's last batch.
     if reason.contains("Mismatched size of the WAL")
         && let Ok(verified) = open_read_only(directory, options, WalRecovery::Unchained)
     {
         return Ok(verified);
     }
 
-    // This fails if a column family was flushed beyond the damage.
+    // Replay the WAL up to the damage. This fails if a column family was flushed beyond that point.
     let mut verified = open_read_only(directory, options, WalRecovery::PointInTime)?;
     let recovered = verified.db.latest_sequence_number();
     sequences.retain(|&sequence| sequence > recovered);
-    // Each interrupted recovery leaves an empty batch that repeats the first lost sequence number.
+    // Count each lost sequence number once, because every interrupted recovery leaves an empty
+    // batch that repeats the first one.
     sequences.sort_unstable();
     sequences.dedup();
     let lost_batches = sequences.len();
@@ -189,7 +195,7 @@ fn open_read_only(
 /// Distinguishes damaged files from other reasons why RocksDB did not open.
 pub(crate) fn open_error(directory: &Directory, error: rocksdb::Error) -> OpenError {
     match error.kind() {
-        // A damaged table footer can name an unsupported format.
+        // Treat `NotSupported` as corruption, because a damaged table footer can cause it.
         ErrorKind::Corruption | ErrorKind::NotSupported => {
             directory.corruption_error(error.into_string())
         }

@@ -10,7 +10,7 @@ use crate::Failure;
 use crate::wire::{DEPTH_MAX, ELEMENTS_MAX, Writer, kind, tag};
 
 /// Creates a table with a single field.
-pub(super) fn single_field_table(
+pub(super) fn create_single_field_table(
     lua: &Lua,
     name: &str,
     value: impl IntoLua,
@@ -26,25 +26,25 @@ pub(super) fn reply_to_lua(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Re
         Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
         Reply::Bool(is_true) if is_resp3 => Ok(Value::Boolean(*is_true)),
         Reply::Bool(is_true) => Ok(Value::Number(u8::from(*is_true).into())),
-        Reply::Double(number) if is_resp3 => single_field_table(lua, "double", *number),
+        Reply::Double(number) if is_resp3 => create_single_field_table(lua, "double", *number),
         Reply::Double(number) => format_double(*number).into_lua(lua),
         Reply::Int(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
-        Reply::Simple(text) => single_field_table(lua, "ok", &text[..]),
-        Reply::Error(error) => single_field_table(lua, "err", error.to_string()),
+        Reply::Simple(text) => create_single_field_table(lua, "ok", &text[..]),
+        Reply::Error(error) => create_single_field_table(lua, "err", error.to_string()),
         Reply::Map(elements) if is_resp3 => {
             let map = lua.create_table()?;
             for pair in elements.chunks_exact(2) {
                 map.raw_set(convert(&pair[0])?, convert(&pair[1])?)?;
             }
-            single_field_table(lua, "map", map)
+            create_single_field_table(lua, "map", map)
         }
         Reply::Set(elements) if is_resp3 => {
             let set = lua.create_table()?;
             for element in elements {
                 set.raw_set(convert(element)?, true)?;
             }
-            single_field_table(lua, "set", set)
+            create_single_field_table(lua, "set", set)
         }
         Reply::Pairs(elements) if is_resp3 => {
             let pairs = elements.chunks(2).map(|pair| Reply::Array(pair.to_vec()));
@@ -71,7 +71,7 @@ fn format_number(number: f64) -> String {
 
 /// Encodes the arguments of `redis.call` as a frame. Returns `None` if an argument is neither a
 /// string nor a number.
-pub(super) fn call_frame(
+pub(super) fn encode_call_frame(
     argv: &Table,
     count: usize,
     bytes_max: usize,
@@ -93,7 +93,7 @@ pub(super) fn call_frame(
 }
 
 /// Encodes a script's return value as a frame.
-pub(super) fn reply_frame(
+pub(super) fn encode_reply_frame(
     value: &Value,
     is_resp3: bool,
     bytes_max: usize,

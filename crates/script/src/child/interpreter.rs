@@ -17,8 +17,8 @@ const PRELUDE: &str = include_str!("prelude.lua");
 const CJSON: &str = include_str!("cjson.lua");
 /// The chunk name of every script, as shown in error messages.
 const NAME: &str = "@user_script";
-/// How much garbage a script may leave to the next one, in bytes. Garbage counts towards the limit,
-/// because Lua 5.1 does not collect it when an allocation fails.
+/// How much garbage a script may leave to the next script, in bytes. Garbage counts towards the
+/// memory limit, because Lua 5.1 does not run the collector when an allocation fails.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
 /// Compile errors are truncated to this many characters, because they can quote a token of any
 /// length.
@@ -32,8 +32,8 @@ pub(super) struct Interpreter {
     scripts: Vec<(Function, LuaString)>,
     /// The memory in use after the last full collection, in bytes.
     live_bytes: usize,
-    /// The parser does not protect a script's chunk name from the garbage collector
-    /// (CVE-2025-49844). Lua interns strings, so this reference keeps the name alive.
+    /// Keeps the interned chunk name alive, because the Lua parser does not protect it from the
+    /// garbage collector (CVE-2025-49844).
     _name: LuaString,
 }
 
@@ -106,7 +106,7 @@ impl Interpreter {
         if is_out_of_memory {
             Err(Failure::Memory)
         } else {
-            convert::reply_frame(&value, is_resp3, self.limits.reply)
+            convert::encode_reply_frame(&value, is_resp3, self.limits.reply)
         }
     }
 
@@ -145,11 +145,11 @@ fn call(
 ) -> Result<Value, Failure> {
     if count == 0 {
         let message = "ERR Please specify at least one argument for this redis.call()";
-        return Ok(convert::single_field_table(lua, "err", message)?);
+        return Ok(convert::create_single_field_table(lua, "err", message)?);
     }
-    let Some(frame) = convert::call_frame(argv, count, limits.call)? else {
+    let Some(frame) = convert::encode_call_frame(argv, count, limits.call)? else {
         let message = "ERR Lua redis lib command arguments must be strings or integers";
-        return Ok(convert::single_field_table(lua, "err", message)?);
+        return Ok(convert::create_single_field_table(lua, "err", message)?);
     };
     send(frame);
     let mut response = receive();

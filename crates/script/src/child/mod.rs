@@ -107,7 +107,7 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
                 }
                 match interpreter.load(&request.read_bytes()?, &request.read_bytes()?) {
                     Ok(()) => Writer::new(kind::READY),
-                    Err(failure @ Failure::DoesNotCompile(_)) => failure_frame(&failure),
+                    Err(failure @ Failure::DoesNotCompile(_)) => encode_failure_frame(&failure),
                     Err(failure) => return Err(failure),
                 }
             }
@@ -123,7 +123,7 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
     }
 }
 
-fn failure_frame(failure: &Failure) -> Writer {
+fn encode_failure_frame(failure: &Failure) -> Writer {
     let (kind, reason) = match failure {
         Failure::CannotConfine(reason) => (kind::CANNOT_CONFINE, Some(reason)),
         Failure::DoesNotCompile(reason) => (kind::DOES_NOT_COMPILE, Some(reason)),
@@ -141,7 +141,7 @@ fn failure_frame(failure: &Failure) -> Writer {
 
 /// Notifies the parent and exits, so a script cannot catch the failure.
 fn fail(failure: &Failure) -> ! {
-    send(failure_frame(failure));
+    send(encode_failure_frame(failure));
     process::exit(1)
 }
 

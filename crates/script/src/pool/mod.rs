@@ -37,8 +37,8 @@ pub struct Pool {
 struct PoolState {
     /// The idle children, longest idle first.
     idle: Mutex<Vec<IdleWorker>>,
-    /// Counts the child processes: the reference count is their number, plus one. Each child holds
-    /// a clone from before it starts until it is signalled to exit.
+    /// Counts the child processes through its reference count, which is the number of children plus
+    /// one. Each child holds a clone from before it starts until it is signalled to exit.
     census: Arc<()>,
 }
 
@@ -193,7 +193,8 @@ impl<'a> Runner<'a> {
         let Pool {
             settings, queue, ..
         } = self.pool;
-        // This future owns the child until it responds, so cancellation kills the child.
+        // Move the child into this future until it responds, so that cancelling the future kills
+        // the child.
         let mut held = self.take_or_acquire_lease().await?;
         let result = held
             .process

@@ -108,7 +108,8 @@ impl Process {
         };
         let mut command = child::start_command(settings);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        // In its own process group, the child survives Ctrl-C while the node drains its requests.
+        // Start the child in its own process group, so that it survives Ctrl-C while the node
+        // drains its requests.
         command.stderr(Stdio::null()).process_group(0);
         let (started_sender, started) = oneshot::channel();
         let (exit_sender, exit_status) = oneshot::channel();

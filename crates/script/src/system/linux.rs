@@ -49,8 +49,8 @@ pub(crate) fn set_resource_limits(address_bytes_max: u64) -> Result<(), String> 
         };
         rustix::process::setrlimit(resource, limit).map_err(prefix_error_with("setrlimit"))?;
     }
-    // The nice value and the OOM score only prioritize the node over its children, so scripts can
-    // still run if the system forbids changing them.
+    // Ignore errors: the nice value and the OOM score only prioritize the node over its children,
+    // so scripts can still run if the system forbids changing them.
     let _ = rustix::process::nice(NICENESS);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     Ok(())
@@ -64,13 +64,14 @@ pub(crate) fn set_resource_limits(address_bytes_max: u64) -> Result<(), String> 
 pub fn confine() -> Result<(), String> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(prefix_error_with("prctl"))?;
-    // A core dump handler ignores `RLIMIT_CORE`, and would receive client data.
+    // Disable core dumps here too, because a core dump handler ignores `RLIMIT_CORE` and would
+    // receive client data.
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .map_err(prefix_error_with("prctl"))?;
-    // Set the process name, or `top` would show "exe".
+    // Set the process name. Otherwise, `top` would show "exe".
     let _ = nix::sys::prctl::set_name(c"quorate-script");
     close_inherited_files()?;
-    let filter = seccomp_filter(architecture()?).map_err(prefix_error_with("seccomp"))?;
+    let filter = build_seccomp_filter(architecture()?).map_err(prefix_error_with("seccomp"))?;
     seccompiler::apply_filter_all_threads(&filter).map_err(prefix_error_with("seccomp"))
 }
 
@@ -82,7 +83,8 @@ fn close_inherited_files() -> Result<(), String> {
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .collect();
     for file in files.into_iter().filter(|file| *file > 2) {
-        // One of these descriptors belonged to the directory listing, and is already closed.
+        // Ignore errors, because one of these descriptors belonged to the directory listing and is
+        // already closed.
         let _ = nix::unistd::close(file);
     }
     Ok(())
@@ -90,7 +92,7 @@ fn close_inherited_files() -> Result<(), String> {
 
 /// Builds the system call allowlist. Other calls fail with `EPERM` rather than killing the child,
 /// because allocators probe optional calls that vary between versions.
-fn seccomp_filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> {
+fn build_seccomp_filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> {
     let argument = |index, operation, value: i32| {
         let value = value.cast_unsigned().into();
         SeccompCondition::new(index, SeccompCmpArgLen::Dword, operation, value)
@@ -123,7 +125,7 @@ fn seccomp_filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> 
             libc::SYS_madvise,
             advice.into_iter().collect::<Result<_, _>>()?,
         ),
-        // `abort` sends a signal to its own process.
+        // Allow signals only to this process, which `abort` needs.
         (libc::SYS_tgkill, allow_if(vec![equals(0, own_pid)?])?),
     ]);
     let always = [

@@ -339,7 +339,7 @@ impl fmt::Display for ValidatedConfig {
 
 impl fmt::Debug for ValidatedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The secret must not appear in a log.
+        // Omit the secret, so that it cannot appear in a log.
         f.debug_struct("ValidatedConfig")
             .field("config", &self.config)
             .finish_non_exhaustive()

@@ -61,7 +61,7 @@ pub enum ConfigError {
         path: PathBuf,
     },
     /// The key does not exist.
-    #[error("{origin}: unknown key '{key}'{}", suggestion(.nearest.as_deref()))]
+    #[error("{origin}: unknown key '{key}'{}", format_suggestion(.nearest.as_deref()))]
     UnknownKey {
         /// Where the key was given.
         origin: SettingSource,
@@ -109,7 +109,7 @@ pub enum ConfigError {
     Credentials(#[from] CredentialsError),
 }
 
-fn suggestion(nearest: Option<&str>) -> String {
+fn format_suggestion(nearest: Option<&str>) -> String {
     match nearest {
         Some(nearest) => format!("; did you mean '{nearest}'?"),
         None => format!(

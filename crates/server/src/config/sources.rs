@@ -55,7 +55,7 @@ impl Setting {
     }
 
     pub(super) fn invalid_value(&self, reason: impl Into<String>) -> ConfigError {
-        // An invalid URL may still contain `user:password@`.
+        // Redact any `user:password@` part, which even an invalid URL may contain.
         let value = match self.text.rsplit_once('@') {
             Some((user, host)) if user.contains(':') => format!("***@{host}"),
             _ => self.text.clone(),
@@ -137,7 +137,7 @@ fn override_settings(
     overrides: BTreeMap<String, String>,
 ) -> Result<(), ConfigError> {
     for (variable, text) in env {
-        if let Some(key) = key_of_variable(&variable)? {
+        if let Some(key) = find_key_for_variable(&variable)? {
             settings.insert(
                 key.name,
                 Setting::new(variable, text, &SettingSource::Environment),
@@ -153,7 +153,7 @@ fn override_settings(
 
 /// Finds the key for an environment variable. `None` if the variable does not belong to this
 /// configuration.
-fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> {
+fn find_key_for_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> {
     let Some(name) = variable.strip_prefix(PREFIX) else {
         return Ok(None);
     };
@@ -162,7 +162,7 @@ fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> 
     }
     let is_tool_variable = TOOL_VARIABLES.contains(&name)
         || TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    // Kubernetes sets such variables for every service whose name begins with "quorate".
+    // Ignore the variables that Kubernetes sets for services whose names begin with "quorate".
     let is_service_variable = name == "PORT"
         || name.starts_with("PORT_")
         || name.starts_with("SERVICE_")
@@ -340,7 +340,7 @@ mod tests {
             collect_variables(&root.join(path), &mut variables);
         }
         assert!(variables.contains("QUORATE_SSH"));
-        variables.retain(|variable| key_of_variable(variable).is_err());
+        variables.retain(|variable| find_key_for_variable(variable).is_err());
         assert!(variables.is_empty(), "these stop a server: {variables:?}");
     }
 
@@ -380,7 +380,7 @@ mod tests {
         assert_eq!(idle, http.idle_max);
         for key in KEYS {
             let variable = format!("QUORATE_{}", key.name.to_uppercase());
-            assert_eq!(key_of_variable(&variable).unwrap(), Some(key));
+            assert_eq!(find_key_for_variable(&variable).unwrap(), Some(key));
         }
     }
 }

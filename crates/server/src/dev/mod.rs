@@ -176,9 +176,9 @@ impl DevCluster {
         if options.nodes == 0 {
             return Err(DevError::Options("node count must be at least 1".into()));
         }
-        let redis_port = first_redis_port(&options)?;
+        let redis_port = choose_first_redis_port(&options)?;
         let distances = match &options.latency {
-            Some(given) => region_latency::for_all_pairs(&options.regions, given)?,
+            Some(given) => region_latency::latencies_for_all_pairs(&options.regions, given)?,
             None => Vec::new(),
         };
         let (dir, temporary) = match &options.data_dir {
@@ -204,8 +204,8 @@ impl DevCluster {
                 layout_file.display()
             ))
         })?;
-        // The simulated links listen at the addresses in the layout, and the nodes listen
-        // elsewhere.
+        // With simulated latency, give the nodes new ports, because the simulated links listen at
+        // the addresses in the layout.
         let mut network = None;
         let mut quic_ports = Vec::new();
         if !distances.is_empty() {
@@ -242,7 +242,7 @@ impl DevCluster {
             config.experiments = Some(FaultInjectionClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
         }
-        let running = NodeGroup::start(configs.clone()).map_err(start_error)?;
+        let running = NodeGroup::start(configs.clone()).map_err(convert_start_error)?;
         for (config, node) in configs.iter_mut().zip(running.iter()) {
             // Record the actual HTTP port, because the system may have chosen it.
             config.frontends.listen = node.http_addr();
@@ -261,12 +261,13 @@ impl DevCluster {
                     .map_or(String::new(), |address| address.to_string()),
             })
             .collect();
-        // With simulated latency, every client belongs to a region.
+        // Choose the first region's client configuration if latency is simulated, because every
+        // client must then belong to a region.
         let client_config = match options.regions.first() {
             Some(region) if !distances.is_empty() => format!("client-{region}.toml"),
             _ => "client.toml".into(),
         };
-        // The HTTP ports may differ from those of the last start.
+        // Update the client URLs, because the HTTP ports may have changed since the last start.
         let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
         let mut files = vec![("client.toml".to_owned(), None)];
         if !distances.is_empty() {
@@ -354,7 +355,7 @@ impl DevCluster {
 
 /// Chooses the first Redis port, and checks that the HTTP and Redis port ranges are valid and
 /// disjoint.
-fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
+fn choose_first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
     let nodes = options.nodes;
     let http = options.http_port;
     let overlaps = |redis: u16| http != 0 && redis != 0 && http.abs_diff(redis) < nodes;
@@ -393,7 +394,7 @@ fn is_tcp_port_free(port: u16) -> bool {
 
 /// Converts a node's start error. A port conflict gets its own variant, whose message names the
 /// flags that change the port.
-fn start_error(NodeStartError { node, source }: NodeStartError) -> DevError {
+fn convert_start_error(NodeStartError { node, source }: NodeStartError) -> DevError {
     match source {
         StartError::Tcp { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
             DevError::TcpPort { node, address }

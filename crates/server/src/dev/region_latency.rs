@@ -24,7 +24,7 @@ pub struct RegionLatency {
 }
 
 /// Returns the latency of every pair of regions: the one in `given`, or else a typical one.
-pub(crate) fn for_all_pairs(
+pub(crate) fn latencies_for_all_pairs(
     regions: &[String],
     given: &[RegionLatency],
 ) -> Result<Vec<RegionLatency>, DevError> {
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn unlisted_pairs_get_a_typical_latency() {
         let regions = ["eu", "us", "ap"].map(str::to_owned);
-        let all = for_all_pairs(&regions, &[distance("us", "eu", 7)]).unwrap();
+        let all = latencies_for_all_pairs(&regions, &[distance("us", "eu", 7)]).unwrap();
         let expected = [("ap", "eu", 110), ("ap", "us", 75), ("eu", "us", 7)];
         assert_eq!(
             all,
@@ -153,7 +153,9 @@ mod tests {
             (&regions, Some(distance("eu", "us", 900)), "200ms"),
         ] {
             let given: Vec<RegionLatency> = given.into_iter().collect();
-            let error = for_all_pairs(regions, &given).unwrap_err().to_string();
+            let error = latencies_for_all_pairs(regions, &given)
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(words), "{error}");
         }
     }

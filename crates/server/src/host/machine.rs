@@ -92,7 +92,8 @@ fn limit_files_in_mount(groups: &str, mount_line: &str) -> Option<Vec<PathBuf>> 
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
         list_contains(controllers, controller).then_some(Path::new(group))
     })?;
-    // In a container, the mount is often rooted at the container's own cgroup.
+    // Make the cgroup path relative to the mount's root, which in a container is often the
+    // container's own cgroup.
     let group_dir = mount_point.join(group.strip_prefix(root).unwrap_or(Path::new("")));
     let files = group_dir
         .ancestors()

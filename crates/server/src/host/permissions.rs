@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// Returns the directory's mode if it grants any access to its group or to other users.
 fn mode_if_shared(dir: &Path) -> Option<u32> {
-    // If the metadata cannot be read, opening the directory has already reported why.
+    // Ignore metadata errors here, because opening the directory reports them.
     let mode = dir.metadata().ok()?.permissions().mode() & 0o777;
     (mode & 0o077 != 0).then_some(mode)
 }

@@ -128,8 +128,8 @@ impl CredentialCache {
     /// If the certificate of a new client is unknown, waits for the next read of the credentials.
     pub(crate) async fn refresh_for_client(&self, name: &str, generation: u64) {
         let found = self.find(|table| table.find_certificate_credential(name, now_s()));
-        // A certificate of another generation than the cached credential also counts as unknown,
-        // because it may have replaced a revoked one.
+        // Treat the certificate as unknown if its generation differs from the cached one, because
+        // it may be the replacement for a revoked certificate.
         let is_known = found.is_ok_and(|credential| credential.generation == generation);
         if !is_known && !has_all_roles(name) {
             self.refresh().await;
@@ -174,7 +174,7 @@ impl CredentialCache {
         let guard = self.known.borrow();
         let known = guard.as_ref().ok_or(AuthError::NotLoaded)?;
         match find(&known.table) {
-            // The credential may be newer than the node's table.
+            // Report a retryable error while the cache is stale, because the credential may be new.
             Err(AuthError::Unknown) if known.current_since.is_none() => Err(AuthError::NotLoaded),
             found => found.cloned(),
         }
@@ -293,8 +293,8 @@ impl CredentialRefresher {
                         None => self.mark_outdated(),
                     }
                 }
-                // The read is denied if this is a gateway whose certificate lacks the required
-                // role. The gateway must not keep using stale credentials, because it would miss
+                // Clear the cache if the read is denied, as it is for a gateway whose certificate
+                // lacks the required role. With stale credentials, the gateway would miss
                 // revocations.
                 Err(response) if is_denied => {
                     last = None;
@@ -409,7 +409,7 @@ pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future
                 let text = new.encode();
                 // Save on another thread, because the disk may be slow and this thread serves the
                 // whole node.
-                let saving = tokio::task::spawn_blocking(move || save(&file, &text));
+                let saving = tokio::task::spawn_blocking(move || try_save(&file, &text));
                 if saving.await.unwrap_or_default() {
                     saved = Some(new);
                 } else {
@@ -422,7 +422,7 @@ pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future
 }
 
 /// Writes the credentials to `file`, and returns whether that succeeded.
-fn save(file: &Path, text: &[u8]) -> bool {
+fn try_save(file: &Path, text: &[u8]) -> bool {
     let saved = replace_file(file, text, 0o600);
     if let Err(error) = &saved {
         tracing::warn!(%error, "failed to cache credentials on disk");
@@ -647,11 +647,11 @@ mod tests {
     fn failed_save_deletes_the_stale_credentials_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(FILE);
-        assert!(save(&file, &table_with(1).0.encode()));
+        assert!(try_save(&file, &table_with(1).0.encode()));
         assert!(load(dir.path(), false).is_some());
         // The new file cannot be created, because there is a directory in its place.
         fs::create_dir(dir.path().join("ACCESS.new")).unwrap();
-        assert!(!save(&file, &table_with(2).0.encode()));
+        assert!(!try_save(&file, &table_with(2).0.encode()));
         assert!(load(dir.path(), false).is_none());
     }
 }

@@ -142,8 +142,9 @@ async fn back_up_on_schedule(
 ) {
     let mut schedule = Schedule::new(config.interval, config.keep.clone());
     loop {
-        // The layout may have changed since the last backup. A node that has not joined yet waits.
-        let layout = own_layout(node).await;
+        // Fetch the layout on every iteration, because it may have changed. Wait if this node has
+        // not joined the cluster.
+        let layout = fetch_local_layout(node).await;
         let Some(layout) = layout.filter(|layout| layout.node(me).is_some()) else {
             tokio::time::sleep(START_PAUSE).await;
             continue;
@@ -223,7 +224,7 @@ async fn back_up_if_due(
     Ok(POLL_INTERVAL_MAX)
 }
 
-async fn own_layout(node: &LocalNode) -> Option<Layout> {
+async fn fetch_local_layout(node: &LocalNode) -> Option<Layout> {
     match node
         .submit(Header::default(), Request::Describe, None)
         .await
@@ -264,7 +265,7 @@ impl InProcessTransport for LocalClient {
         }
         let node = self.node.clone();
         tokio::spawn(async move {
-            // The client may have stopped waiting.
+            // Ignore send errors, because the client may have stopped waiting.
             let _ = response.send(node.submit(header, request, None).await);
         });
         Ok(())

@@ -55,8 +55,8 @@ impl Listeners {
     }
 }
 
-/// Opens a listening socket. With the default backlog of 128, the kernel drops the handshakes of a
-/// burst of clients, and these retry only after a second.
+/// Opens a listening socket with a large backlog. With the default of 128, the kernel drops
+/// handshakes during a burst, and the affected clients retry only after a second.
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

@@ -99,7 +99,7 @@ impl RunningNode {
     pub fn start(mut config: NodeConfig) -> Result<RunningNode, StartError> {
         let limit =
             open_files::raise_and_check().map_err(|limit| StartError::OpenFiles { limit })?;
-        // The nodes of a process share its file descriptors.
+        // Divide the file descriptor limit among the nodes of this process.
         let nodes = config.colocated_nodes.as_ref().map_or(1, |all| all.count);
         config.nodes_in_process = nodes;
         config.frontends.limits.throttled_clients = quorate_access::ThrottledClients::default();
@@ -277,7 +277,8 @@ fn run(
                 if let Some(colocated_nodes) = &colocated_nodes {
                     colocated_nodes.mark_failed(node, error.to_string());
                 }
-                // Only the first start has a caller that waits for the error.
+                // Ignore send errors, because a caller waits for the result only on the first
+                // start.
                 let _ = report.try_send(Err(error));
                 if is_stopped || reopening::wait_for_stop(&mut queue, wait) {
                     return Ok(());
@@ -316,8 +317,8 @@ fn revalidate_config(
 
 /// Whether the node should try to start again after this error. Otherwise its process exits.
 ///
-/// Colocated nodes keep running: a node with a corrupt file must not stop them. But an invocation
-/// error on the first start is reported to the caller.
+/// A node with colocated nodes normally retries, so that its corrupt file does not stop them. On
+/// the first start, errors such as an occupied port or data directory go to the caller instead.
 fn should_retry(error: &StartError, is_first: bool, has_colocated_nodes: bool) -> bool {
     use StartError::{Internal, Open, OpenFiles, Quic, Tcp};
     // Errors of the process rather than of the node's files, such as an occupied port.

@@ -117,7 +117,8 @@ impl StandaloneGateway {
         }
         let reader = client.clone();
         let access = self.cluster.access.clone();
-        // The access table is valid only together with the revocation list.
+        // Fetch the revocation list before each read of the access table, because the table alone
+        // may still list revoked credentials.
         let send_request = async move |header: Header, request: Request| {
             match reader.forward(header.clone(), Request::Revocations).await {
                 Response::Revocations(revoked) => access.revoke(&revoked),

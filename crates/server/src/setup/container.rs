@@ -46,7 +46,10 @@ impl Container {
         }
         let (node, is_founder) = match files.layout.node_by_name(name) {
             Some(node) => (node.clone(), true),
-            None => (joining_node_spec(&files.layout, name, host, zone)?, false),
+            None => (
+                build_joining_node_spec(&files.layout, name, host, zone)?,
+                false,
+            ),
         };
         Ok(Container {
             files,
@@ -140,7 +143,7 @@ impl Container {
 }
 
 /// Describes a node that is not in the first layout, deriving its id and port from its name.
-fn joining_node_spec(
+fn build_joining_node_spec(
     layout: &Layout,
     name: &str,
     host: &str,
@@ -157,7 +160,7 @@ fn joining_node_spec(
                 "invalid node name {name:?}: must end with an unused node id, as in node-4"
             ))
         })?;
-    // `init` uses the same rule: the base port + the number of the node.
+    // Derive the port as `init` does: the base port plus the node's number.
     let first = &layout.nodes()[0];
     let port = first.quic.rsplit_once(':').and_then(|(_, port)| {
         let port = port.parse::<u64>().ok()? + id.0;

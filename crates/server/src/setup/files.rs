@@ -173,7 +173,7 @@ impl ClusterFiles {
             let identity = Identity::Node(node.id.0);
             write_identity(&own, &self.authority, &identity, generation, valid)?;
         }
-        let text = node_toml(nodes, &self.settings);
+        let text = render_node_toml(nodes, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
     }
 }
@@ -219,7 +219,7 @@ pub(crate) fn write_identity(
 }
 
 /// The configuration of one node, or of all nodes of a machine.
-fn node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
+fn render_node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
     let scope = match names.len() {
         1 => "",
@@ -254,7 +254,7 @@ ca = "{name}/ca.pem"
 certificate = "{name}/node.pem"
 key = "{name}/node.key"
 "#,
-            quic_listen(&node.quic),
+            quic_listen_address(&node.quic),
             node.http
         ));
     }
@@ -263,7 +263,7 @@ key = "{name}/node.key"
 
 /// Returns the listen address for a node's advertised `address`. An IP address is used as is. A
 /// host name maps to the wildcard address, because it may resolve to IPv4 or IPv6.
-fn quic_listen(address: &str) -> String {
+fn quic_listen_address(address: &str) -> String {
     match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
         (Err(_), Some((_, port))) => format!("[{}]:{port}", Ipv6Addr::UNSPECIFIED),
         _ => address.to_owned(),
@@ -285,7 +285,8 @@ pub(crate) fn write_client(
     write(&own.join("ca.pem"), authority.certificate_pem(), 0o644)?;
     let identity = Identity::Client(name.to_owned());
     write_identity(&own, authority, &identity, generation, valid)?;
-    // Other machines cannot reach the HTTP addresses in the layout.
+    // List HTTP URLs only for a local cluster, because other machines cannot reach the HTTP
+    // addresses in the layout.
     let nodes = layout.nodes();
     let urls: Vec<String> = if nodes.iter().all(|node| is_loopback(&node.quic)) {
         nodes.iter().map(|n| format!("http://{}", n.http)).collect()

@@ -34,7 +34,7 @@ fn is_recorded(path: &Path, cluster: ClusterId) -> bool {
 /// # Errors
 ///
 /// If the node's layout file cannot be read.
-pub fn founding_evidence(node: &NodeConfig) -> Result<Option<PathBuf>, InitError> {
+pub fn find_founding_evidence(node: &NodeConfig) -> Result<Option<PathBuf>, InitError> {
     let layout: Layout = read_json(&node.layout)?;
     let path = node.layout.with_file_name(FILE);
     if is_recorded(&path, layout.cluster()) {

@@ -138,7 +138,8 @@ fn create(
         files.write_nodes(staged, config, nodes, 0)?;
         for node in nodes {
             register_node(&ca, node)?;
-            // A configuration in /etc has its data in /var/lib, which belongs to another user.
+            // Skip the start marker for a configuration in /etc. Its data directory is in /var/lib,
+            // which belongs to another user.
             if !dir.starts_with("/etc") {
                 let data_dir = NodeFiles::new(staged, config, node).data_dir;
                 let marked = StartMarker::Init.write(&data_dir);

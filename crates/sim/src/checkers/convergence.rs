@@ -8,9 +8,9 @@ use quorate_storage::Family;
 use crate::clients::BUCKET;
 use crate::world::{CONNECTION_CHECK_US, HOST_STATS_US, SETTLE_US, World};
 
-/// The time limit for convergence after healing. It allows two full anti-entropy rounds, and
-/// garbage collection of all tombstones, including those that a partition's first primary lacks. It
-/// also covers a counter's idempotency records, which expire one by one and each leave a tombstone.
+/// The time limit for convergence after healing. It leaves time for two full anti-entropy rounds
+/// and for garbage collection of all tombstones. These include tombstones that a partition's first
+/// primary lacks, and those left by a counter's expiring idempotency records.
 pub(crate) const CONVERGE_US: u64 = 90_000_000;
 /// The maximum time that a node takes to remove expired values.
 pub(crate) const SWEEP_US: u64 = 3_000_000;
@@ -241,7 +241,7 @@ pub(crate) fn differences(
         let dots: Vec<Dot> = record.live().iter().map(|s| s.range.dot).collect();
         let expired_up_to_ms =
             world.clock_ms(replica) - (world.cluster.ttl_skew_us() + SWEEP_US) / 1_000;
-        // An expired `lww` value hides earlier ones for a day.
+        // Exempt `lww` buckets, which keep an expired value for a day to hide earlier values.
         if !bucket.ends_with("lww") {
             for range in record.expired(expired_up_to_ms) {
                 found.push(format!(

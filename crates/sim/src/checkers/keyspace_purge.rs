@@ -68,7 +68,8 @@ impl KeyspacePurgeChecker {
     }
 }
 
-/// Checks that nodes delete their data once an alteration removes them as replicas (rule A11).
+/// Checks that nodes delete a keyspace's data once a replication change removes them from its
+/// replicas (rule A11).
 pub(crate) fn check_keyspace_purge(world: &mut World) {
     world.run_until(CONVERGE_US, HOST_STATS_US, |world| {
         describe_unpurged_data(world).is_empty()
@@ -93,8 +94,8 @@ fn describe_unpurged_data(world: &mut World) -> Vec<String> {
             }
         }
     }
-    // If a fault has destroyed some of a vnode's rows, vnode cleanup may not find the remaining
-    // ones.
+    // Skip this check if disks may be corrupted. After a fault has destroyed some of a vnode's
+    // rows, vnode cleanup may not find the rest.
     if world.scope.may_corrupt() {
         return violations;
     }

@@ -19,8 +19,8 @@ impl Checker for LayoutChecker {
             Observation::Tick if world.profile.changes || world.profile.updates => {
                 self.check_layouts(world)
             }
-            // The destroyed nodes may have been the only ones to know that a layout was chosen. The
-            // survivors may then choose a different layout with the same version.
+            // Forget the known layouts. If only the destroyed nodes knew that a layout was chosen,
+            // the survivors may choose a different layout with the same version.
             Observation::NodesDestroyed => self.layout_digests.clear(),
             _ => {}
         }

@@ -52,8 +52,8 @@ fn check_timestamps(world: &mut World, from: usize, message: &Message) {
 
 /// Checks that no node is sent a record of a bucket that is restricted to other regions.
 fn check_residency(world: &mut World, to: usize, message: &Message) {
-    // A node that lost data may also have lost its bucket table, and with it the bucket's region
-    // restriction.
+    // Also skip the check after a disk loss. The node may have lost its bucket table, which holds
+    // the bucket's region restriction.
     if may_hold_crdt(world, to) || !world.fault_log.lost_disks.is_empty() {
         return;
     }

@@ -27,15 +27,16 @@ pub(crate) struct OperationIdChecker {
     ids: BTreeMap<(Bytes, Dot), IdExpiries>,
     /// The last checked version of each row, by node and storage key.
     checked: BTreeMap<(usize, Bytes), Option<Bytes>>,
-    /// The write that a replica has rejected for missing dependencies, according to the node input
-    /// being handled.
+    /// The id of the write that the current node input reports as rejected for missing
+    /// dependencies.
     rejected_write: Option<RequestId>,
 }
 
 impl Checker for OperationIdChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            // A node with a wrong clock may prune operation ids before they expire.
+            // Check only if no clock has jumped. A node with a wrong clock may prune operation ids
+            // before they expire.
             Observation::Tick if world.fault_log.clocks_jumped.is_empty() => {
                 for node in 0..world.cluster.hosts.len() {
                     self.check_node(world, node);
@@ -60,8 +61,9 @@ impl Checker for OperationIdChecker {
 
 impl OperationIdChecker {
     fn check_node(&mut self, world: &mut World, node: usize) {
-        // A repair omits the id chunks that the replica already had, even if its disk is replaced
-        // before the repair arrives. So check a node only once it has recovered and serves reads.
+        // Check a node only once it has recovered and serves reads. Until then it may lack chunks
+        // of operation ids, because a repair omits the chunks that the node had before its disk was
+        // replaced.
         let has_recovered = world.cluster.hosts[node].node.as_ref().is_some_and(|node| {
             node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0
         });
@@ -98,7 +100,8 @@ impl OperationIdChecker {
             }
         }
 
-        // A repair can also race with the silent loss of a record (rule R3 restores the id chunks).
+        // Skip keys that lost a record. A repair can race with the loss and omit chunks of
+        // operation ids, which rule R3 restores later.
         let key = Some(client_key(row));
         if world.fault_log.losses.iter().any(|loss| loss.key == key) {
             return;

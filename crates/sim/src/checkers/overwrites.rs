@@ -26,13 +26,14 @@ impl Checker for OverwriteChecker {
 
 /// Checks the synced state of all disks during the fault phase.
 fn check_overwrites(world: &mut World) {
-    // This check is expensive, and would dominate the run time of profiles with short runs.
+    // Skip this expensive check in profiles with short runs, where it would dominate the run time.
     let is_short = world.profile.linearizable || world.profile.targets_alterations();
     if is_short || world.profile.has_only_crdts() || !world.violations.is_empty() {
         return;
     }
     check_headers(world);
-    // A recovering or bootstrapping replica receives values before it adopts a dot clock.
+    // Check self-contained records only if no replica can be recovering or bootstrapping. Such a
+    // replica receives values before it adopts a dot clock.
     if world.fault_log.lost_disks.is_empty() && !world.profile.changes && !world.profile.retirements
     {
         check_self_contained_records(world);
@@ -102,8 +103,9 @@ fn count_overwrites(world: &mut World, record: &Record, has_header: bool) {
     }
 }
 
-/// Checks the self-contained records of all keys (rule R14). Garbage collection does not propagate
-/// their tombstones, so every replica that has the same value must reject the dots they remove.
+/// Checks the self-contained records of all keys (rule R14). Every replica that stores such a
+/// record's value must reject the dots in the record's tombstones, because garbage collection does
+/// not propagate those tombstones.
 fn check_self_contained_records(world: &mut World) {
     let nodes: Vec<Option<Node>> = world
         .cluster
@@ -117,7 +119,7 @@ fn check_self_contained_records(world: &mut World) {
         })
         .collect();
     for (bucket, key, replicas) in keys_with_replicas(world) {
-        // The tombstones of a lost record are lost with it.
+        // Skip keys that lost a record, because the record's tombstones were lost too.
         if world
             .fault_log
             .losses

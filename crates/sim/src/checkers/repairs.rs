@@ -75,7 +75,7 @@ fn readable_record(world: &World, i: usize, key: &str) -> Option<Record> {
 /// Checks that handling a message lost no write to a corrupt key. The node must still have each
 /// value in `before`, or a tombstone for it.
 fn check_repairs(world: &mut World, i: usize, before: &[(String, Dot)]) {
-    // A bucket drop also removes the values.
+    // Skip runs with bucket drops, because a drop also removes the values.
     if before.is_empty() || world.actors.has_drops() {
         return;
     }

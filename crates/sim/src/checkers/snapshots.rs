@@ -26,8 +26,8 @@ pub(crate) struct SnapshotChecker {
 
 impl Checker for SnapshotChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        // The `AdmitAll` mutant piles up siblings in every key. Comparing the whole record cache
-        // after each input would dominate the run time, and other checkers catch that mutant.
+        // Skip the `AdmitAll` mutant, which other checkers catch. It piles up siblings in every
+        // key, so comparing the record cache after each input would dominate the run time.
         if !world.violations.is_empty() || world.profile.mutant == Some(Mutant::AdmitAll) {
             return;
         }
@@ -110,7 +110,7 @@ impl NodeChecker {
         }
         let mut counts = Vec::new();
         for row in disk.keys(Family::Snapshots) {
-            // A purge may delete a record's head row before its snapshot row.
+            // Skip snapshots without a head row, because a purge may delete the head row first.
             if let Some(stored) = disk.peek(Family::Records, &row)
                 && disk.peek(Family::Snapshots, &row).is_some()
             {

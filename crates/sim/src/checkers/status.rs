@@ -55,8 +55,8 @@ fn check_status(world: &mut World, coordinator: usize, status: &ClusterStatus) {
         .nodes
         .iter()
         .any(|node| node.id == coordinator as u64);
-    // During a layout change, nodes may use different layouts, and thus list different members. A
-    // node that is in no layout still lists itself.
+    // Compare the member lists only if the layout never changes. Otherwise, nodes may list the
+    // members of different layouts. A node must always list itself, even if it is in no layout.
     let differs = all != expected && !world.profile.changes;
     if differs || !lists_itself {
         world.violations.push(format!(

@@ -48,8 +48,7 @@ pub(crate) struct OperationMix {
     pub(crate) has_named_quorums: bool,
     /// Chance that an operation needs responses from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
-    /// The chance that an operation has the `sloppy` option, and the chance that the option is then
-    /// true.
+    /// Two probabilities: that an operation sets the `sloppy` option, and that it sets it to true.
     pub(crate) sloppiness: (f64, f64),
     /// Chance that an operation drops the bucket.
     pub(crate) drops: f64,
@@ -119,11 +118,12 @@ impl OperationMix {
             batches: 0.2,
         };
         if profile.targets_alterations() {
-            // Drops and TTLs would add minutes of settling time to the run.
+            // Disable drops and TTLs, which would add minutes of settling time to the run.
             (mix.drops, mix.ttls, mix.expires, mix.has_groups) = (0.0, 0.0, 0.0, false);
         }
         if profile.targets_alterations() || profile.mixed {
-            // Ten operations per second leave time for several layout changes.
+            // Slow the clients to ten operations per second, to leave time for several layout
+            // changes.
             mix.think_us = mix.clients as u64 * 100_000;
         }
         if profile.drops {

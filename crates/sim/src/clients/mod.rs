@@ -289,8 +289,8 @@ impl Client {
                 self.pick_context(&key, mix, rng)
             };
             let condition = self.draw_condition(&key, mix, rng);
-            // A delete without a context may remove any value, which keeps the oracle from
-            // detecting lost values. In runs without blind deletes, read the key instead.
+            // In runs without blind deletes, read the key instead. A delete without a context may
+            // remove any value, so the oracle could no longer detect lost values.
             if seen.is_none() && condition.is_none() && mix.blind_deletes == 0.0 {
                 (Kind::Get(Vec::new()), None, None, get)
             } else {
@@ -329,7 +329,8 @@ impl Client {
             };
             let value = |id: u64| NewValue {
                 value: Value {
-                    // Replicas delete the data of large values early.
+                    // Pad values that have a TTL, to exercise the early deletion of large values on
+                    // replicas.
                     meta: match ttl_ms {
                         Some(_) => vec![("large".to_owned(), " ".repeat(256))],
                         None => Vec::new(),
@@ -571,9 +572,9 @@ impl Client {
         gets
     }
 
-    /// Returns a key's latest context if the client has a session but cannot tell which values it
-    /// has seen. The put then needs an explicit context, so that the oracle knows which values it
-    /// replaces.
+    /// Returns the key's latest context, if the client has a session but cannot tell which values
+    /// that session has seen. The put must then send this context, so that the oracle knows which
+    /// values the put replaces.
     fn explicit_context_for_session(&self, key: &str) -> Option<ReadContext> {
         let session = self.session.as_ref()?;
         if session.replaces(key).is_some() {
@@ -640,19 +641,21 @@ impl Client {
                     _ => Outcome::Ok,
                 }
             }
-            // The bucket has changed, but no new generation has begun.
+            // The request only updated an existing bucket. It began no new generation, so record it
+            // as a failed drop.
             Some(Response::Bucket(bucket)) if bucket.version > 0 => Outcome::Fail,
             Some(Response::Bucket(_) | Response::Listed(_)) => Outcome::Ok,
             Some(Response::Rejected(rejection)) => {
                 self.lacks_bucket =
                     op.kind != Kind::Drop && matches!(rejection, Rejection::NotFound(_));
-                // With several conditions, the client cannot tell which one failed.
+                // Record a failed condition only if it is unambiguous. With several conditions, the
+                // client cannot tell which one failed.
                 let conditions = batch.iter().filter(|op| op.condition.is_some()).count();
                 op.condition_failed = matches!(rejection, Rejection::ConditionFailed(_))
                     && conditions == 0
                     && (batch.is_empty() || op.condition.is_some());
-                // The context may belong to an earlier generation of the bucket, for example.
-                // Forget it, so that the client reads the key again.
+                // Forget a rejected context, so that the client reads the key again. The context
+                // may belong to an earlier generation of the bucket, for example.
                 if matches!(rejection, Rejection::BadContext(_)) {
                     self.contexts.remove(&op.key);
                     if let Some(session) = &mut self.session {

@@ -16,12 +16,12 @@ use rand::seq::IndexedRandom;
 use crate::clients::NOMINAL_N;
 use crate::world::World;
 
-/// The maximum replication factor that an alteration sets.
+/// The maximum replication factor that a replication change sets.
 const N_MAX: u8 = 5;
-/// The number of attempts to draw a feasible alteration.
+/// The number of attempts to draw a feasible replication change.
 const DRAWS_MAX: usize = 20;
 
-/// Counts how an alteration changes its keyspace, so that tests can require each kind of change.
+/// Counts the kinds of replication change in a run, so that tests can require each kind to occur.
 fn count_alteration_kinds(
     counts: &mut BTreeMap<&str, u64>,
     old: &Layout,
@@ -47,8 +47,8 @@ fn count_alteration_kinds(
     }
 }
 
-/// Draws the alterations for the layout that follows `current` and consists of `nodes`. Returns
-/// `None` if no attempt keeps enough replicas.
+/// Draws the replication changes for the layout that follows `current` and consists of `nodes`.
+/// Returns `None` if no attempt keeps enough replicas.
 pub(crate) fn draw_alterations(
     world: &mut World,
     current: &Layout,
@@ -59,7 +59,7 @@ pub(crate) fn draw_alterations(
     }
     let mut keyspaces = world.cluster.keyspaces();
     keyspaces.retain(|keyspace| keyspace.is_linearizable == world.profile.linearizable);
-    // The first keyspace holds most of the keys.
+    // Prefer the first keyspace, which holds most of the keys.
     let keyspace = if world.rng.random_bool(0.6) {
         keyspaces.first()?
     } else {

@@ -62,7 +62,8 @@ impl LayoutChangeFault {
             force_layout(world);
             return world.set_timer::<Self>(FORCE_EVERY_US);
         }
-        // With several regions, a keyspace could lose all its regions.
+        // Destroy nodes only in single-region clusters. With several regions, a keyspace could lose
+        // all its regions.
         let may_lose_nodes = world.scope.may_declare_dead
             && !world.faults.has_zombies
             && !world.profile.linearizable
@@ -126,8 +127,8 @@ impl LayoutChangeFault {
                 }
                 _ => continue,
             };
-            // Clients use numeric quorums, so only a keyspace alteration may change the number of
-            // replicas.
+            // Skip changes that leave fewer machines than replicas. Clients use numeric quorums, so
+            // only an explicit replication change may alter the number of replicas.
             if world.cluster.count_machines(members.keys()) < usize::from(world.profile.copies) {
                 continue;
             }
@@ -140,12 +141,12 @@ impl LayoutChangeFault {
             let Some(alterations) = draw_alterations(world, current, &nodes) else {
                 continue;
             };
-            // A removed member may also be declared dead, although it may still be running and
-            // learn of this only later. Runs in which disks lose data never do this, because two
-            // replicas could then be lost.
+            // Sometimes also declare a removed member dead, although it may still be running. Runs
+            // in which disks lose data never do this, because two replicas could then be lost.
             let mut dead = BTreeSet::new();
             let removed = inside.iter().find(|i| !members.contains_key(i));
-            // A linearizable bucket must keep a majority of its replicas.
+            // With linearizable buckets, do so only if no data was lost, because they must keep a
+            // majority of their replicas.
             let has_enough = !world.profile.linearizable || world.fault_log.losses.is_empty();
             if let Some(removed) = removed
                 && world.scope.may_declare_dead

@@ -16,8 +16,7 @@ use crate::world::events::Event;
 /// zero, because the node cannot predict all rows that it needs.
 const COLD_READS_MAX: u64 = 8;
 
-/// How long after reading a row a node may read it again without a prefetch, when it resumes work.
-/// In microseconds.
+/// How long a node may reread a row without a prefetch when it resumes work, in microseconds.
 const RECENT_US: u64 = 10_000_000;
 
 /// Simulates slow disks, whose rows must be prefetched.
@@ -87,13 +86,14 @@ impl ColdReadFault {
                 | Input::HostStats(_)
                 | Input::Wake
         );
-        // Any input may fire a timer that resumes a request in flight.
+        // Allow rereads while requests are in flight, because any input may fire a timer that
+        // resumes one.
         let has_requests = world.cluster.hosts[i]
             .node
             .as_ref()
             .is_some_and(|node| node.in_flight() > 0);
-        // A background task may be waiting with prefetched tombstone rows. Other work may have read
-        // those rows meanwhile, which makes them evictable.
+        // Also allow rereads if a background task is waiting with prefetched tombstone rows. Other
+        // work may have read those rows meanwhile, so they may have been evicted.
         let resumes = matches!(input, Input::Wake)
             && world.cluster.hosts[i]
                 .node

@@ -96,8 +96,9 @@ fn fill_source_disks(world: &mut World) {
     let layouts = world.cluster.layouts();
     let (latest, older) = layouts.split_last().expect("there is a layout");
     let keyspaces = world.cluster.keyspaces();
-    // Recovery waits for replicas with full disks (`docs/operating/failures.md`), and the final
-    // sync waits for recovery. Other profiles keep the disks full to preserve their pinned seeds.
+    // In the `mixed` profile, free the disks while a node is recovering. Full disks block recovery
+    // (`docs/operating/failures.md`), and thus the final sync. Other profiles keep the disks full
+    // to preserve their pinned seeds.
     let mut damaged = world
         .fault_log
         .lost_disks

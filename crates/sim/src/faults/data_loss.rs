@@ -60,9 +60,9 @@ impl DiskReplacer {
     /// it. If there is no copy yet, copies all directories for later. Returns whether it rolled
     /// back.
     ///
-    /// Detection requires that the monitored peers remember a later commit of the node, or all
-    /// nodes if a layout has retired since the copy. Otherwise an operator would have to report the
-    /// rollback.
+    /// The rollback is detectable if the node's monitored peers remember one of its later commits.
+    /// If a layout has retired since the copy, all nodes must remember one. An undetectable
+    /// rollback would have to be reported by an operator.
     pub(super) fn roll_back(&mut self, world: &mut World, victim: usize) -> bool {
         if world.cluster.running_epoch(victim).is_none() || world.actors.has_drops() {
             return false;
@@ -220,7 +220,8 @@ fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) 
             host.disk.lose(family, row)
         }
     };
-    // Only synced rows can be damaged.
+    // If the synced state has no head row, treat the record as small. Only synced rows can be
+    // damaged.
     if Head::peek(&host.disk.copy(), row).is_none() {
         damage(Records);
         return;
@@ -252,9 +253,9 @@ fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) 
     }
 }
 
-/// Whether a node may lose data now. All other nodes must be running and complete, and one replica
-/// of each key must never lose data: once a tombstone is garbage-collected, only a replica that saw
-/// both the value and its removal knows that the value was removed.
+/// Whether a node may lose data now. All other nodes must be running and have all their data. Also,
+/// one replica of each key must never lose data, because after a tombstone is garbage-collected,
+/// only such a replica knows that the value was removed.
 pub(crate) fn may_lose_data(world: &mut World, victim: usize) -> bool {
     let lost = world
         .fault_log
@@ -322,7 +323,7 @@ pub(crate) fn crash_and_corrupt(
     // it.
     world.crash(victim, !world.faults.os_durability);
     world.fault_log.lost_disks.insert(victim);
-    // If the crash has kept a commit that removed the row, there is nothing to corrupt.
+    // This does nothing if a commit that survived the crash has removed the row.
     world.cluster.hosts[victim].disk.corrupt(family, row);
     true
 }

@@ -43,7 +43,7 @@ impl RandomFaults {
         let nodes = world.cluster.hosts.len();
         let mut targets = world.cluster.installed_nodes();
         if let [only] = targets[..] {
-            // A link needs two ends.
+            // Add a second target, because link faults need two nodes.
             targets.push((only + 1) % nodes);
         }
         let victim_index = world.rng.random_range(0..targets.len());
@@ -136,8 +136,8 @@ impl RandomFaults {
                     _ => victim,
                 };
                 let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
-                // If most clocks agree on the wrong time, the nodes cannot detect it, and would
-                // delete values that have not expired.
+                // Never give a majority of the clocks the same error. The nodes could not detect
+                // it, and would delete values that have not expired.
                 let same = world
                     .cluster
                     .hosts
@@ -148,8 +148,8 @@ impl RandomFaults {
                     !world.profile.lifecycle || world.cluster.layouts().iter().all(has_majority);
                 if 2 * (same.count() + 1) <= nodes && is_outvoted {
                     world.set_clock_jump(victim, jump_ms);
-                    // This is usually long enough for every node to notice, and for clients to
-                    // write in the meantime.
+                    // Correct the clock after four fault durations. That usually gives every node
+                    // time to notice the jump, and clients time to write.
                     world.schedule(duration_us * 4, Event::SetClock(victim));
                 }
                 "clock jump"

@@ -13,7 +13,7 @@ impl Fault for RegionRejoinFault {
             world.run_for(SETTLE_US);
             let mut nodes = 0..world.cluster.hosts.len();
             let Some((node, apply)) =
-                nodes.find_map(|n| Some((n, world.cluster.region_change_request(n, true)?)))
+                nodes.find_map(|n| Some((n, world.cluster.build_region_change_request(n, true)?)))
             else {
                 return;
             };

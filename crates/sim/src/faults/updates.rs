@@ -79,7 +79,8 @@ impl Fault for RollingUpgradeFault {
                 raise_level(world, 0, coordinator);
             }
             world.run_for(SETTLE_US);
-            // A layout change has its own time limit, and the upgrade waits for an earlier one.
+            // The upgrade waits for any earlier layout change. Finish that change, and extend the
+            // deadline by the time it took.
             let began = world.now;
             finish_change(world, false);
             until += world.now - began;
@@ -89,7 +90,7 @@ impl Fault for RollingUpgradeFault {
                 "the feature level of the cluster does not rise, although all nodes know it";
             return world.violations.push(violation.to_owned());
         }
-        // If the level was already raised, the nodes may have only just restarted.
+        // Let the cluster settle, because the nodes may have only just restarted.
         world.run_for(SETTLE_US);
         let coordinator = world
             .cluster
@@ -97,8 +98,8 @@ impl Fault for RollingUpgradeFault {
             .iter()
             .position(|host| host.node.is_some());
         let mut response = None;
-        // The coordinator may not know that the bucket already exists. It then rejects the request
-        // once, and the client retries.
+        // Try twice. A coordinator that does not know that the bucket exists rejects the first
+        // request.
         for _ in 0..2 {
             let caller = create_new_bucket(world, coordinator.unwrap_or_default());
             world.run_for(SETTLE_US);
@@ -149,9 +150,8 @@ fn run_operator_step(world: &mut World) {
             switch_version(world, i)
         }
         2 if runs_new_version(world, i) => {
-            // Raising the level requires the new version on all layout members, so under load it
-            // succeeds only after upgrading them here. Other nodes then learn of a level that they
-            // do not support.
+            // Sometimes upgrade all layout members first, because the level cannot be raised
+            // otherwise. Nodes outside the layout then learn of a level that they do not support.
             let mut delay = 0;
             if world.rng.random_bool(0.5) {
                 upgrade_members(world, i);
@@ -206,9 +206,9 @@ fn switch_version(world: &mut World, i: usize) {
     world.start(i);
 }
 
-/// Chooses the version of a starting node: the new one if the old one cannot read its data. If the
-/// cluster is at the new level but the disk is not, because it is empty or restored, the operator
-/// often installs the old version by mistake.
+/// Chooses the version of a starting node. The node gets the new version if the old one cannot read
+/// its data. If its disk was wiped or restored after the cluster's feature level was raised, the
+/// operator often installs the old version by mistake.
 fn choose_version(world: &mut World, i: usize) {
     let has_new_level = world
         .cluster

@@ -49,8 +49,8 @@ fn run_clock_jump_round(world: &mut World) {
             .iter()
             .filter(|other| **other == is_wrong[i])
             .count();
-        // With an even split, the nodes with wrong clocks may still have been outvoted, if one of
-        // them crashed before the partition was detected.
+        // Allow either behaviour after an even split with a crash. The nodes with wrong clocks may
+        // have been outvoted if one of them crashed before the partition was detected.
         let is_ambiguous = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
         (!is_ambiguous).then_some(2 * side < is_wrong.len())
     };

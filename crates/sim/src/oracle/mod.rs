@@ -118,9 +118,9 @@ pub fn check_key(key: &str, n: usize, history: &[Operation], at_rest: &[u64]) ->
     violations
 }
 
-/// Returns the latest time at which a write may have read the key and taken effect. This is
-/// unbounded if its outcome is unknown, or if it is a drop and most nodes that knew of it were
-/// lost.
+/// Returns the latest time at which a write may have read the key and taken effect. There is no
+/// bound if the write's outcome is unknown, or if it is a bucket drop and most nodes that knew of
+/// the drop were lost.
 fn latest_effect_time(op: &Operation) -> u64 {
     match op.outcome {
         Outcome::Ok if op.fragile && op.kind == Kind::Drop => u64::MAX,
@@ -236,10 +236,9 @@ impl<'a> KeyChecker<'a> {
                     puts.map(|put| put.id).filter(|id| *id != op.id).collect()
                 }
                 None if op.kind == Kind::Drop => {
-                    // If a put's quorum need not overlap with the drop's, replicas unaware of the
-                    // drop may have stored it in the old generation. It is then lost with that
-                    // generation, although it began later. The same holds for an unacknowledged
-                    // put, which may be on even fewer replicas.
+                    // A put that began after the drop may still be lost if its quorum need not
+                    // overlap with the drop's, or if it is unacknowledged. Replicas unaware of the
+                    // drop may have stored such a put in the old generation.
                     let may_miss_drop =
                         |put: &Operation| !put.acknowledged() || put.strict.0 + op.strict.0 <= n;
                     puts.values()
@@ -338,15 +337,16 @@ impl<'a> KeyChecker<'a> {
         if !op.kind.is_write() || op.id == put.id {
             return false;
         }
-        // If a clock jumped, a replica may drop the value at any time, without a tombstone.
+        // After a clock jump, a replica may expire the value without a tombstone, so no write is
+        // certain to have removed it.
         if put.ends.is_some_and(|(absent, _)| absent == 0) {
             return false;
         }
         let saw = op.seen.as_ref().is_some_and(|s| s.contains(&put.id));
         let named = op.condition == Some(Condition::One(vec![put.id]));
-        // A drop also removes values that its client has not seen, unless the put's quorum need not
-        // overlap with the drop's. Such a put may belong to a generation that few nodes know of,
-        // and this drop may start that same generation.
+        // A drop also removes values that its client has not seen. The exception is a put whose
+        // quorum need not overlap with the drop's. Such a put may belong to a generation that few
+        // nodes know of, and this drop may start that same generation.
         let dropped = op.kind == Kind::Drop
             && put.acknowledged()
             && put.end < op.start
@@ -354,10 +354,10 @@ impl<'a> KeyChecker<'a> {
         saw || named || dropped || self.must_have_found(op, put)
     }
 
-    /// Whether the bucket may have been dropped between `put` and `op`, a later write that removes
-    /// the values it reads. `op` may then have missed the put, while a replica unaware of the drop
-    /// still returns the put's value.
-    fn may_be_of_another_generation(&self, op: &Operation, put: &Operation) -> bool {
+    /// Whether the bucket may have been dropped between `put` and the later write `op`. In that
+    /// case `op` may not have found and removed the put's value, and a replica unaware of the drop
+    /// may still return it.
+    fn may_have_drop_between(&self, op: &Operation, put: &Operation) -> bool {
         let saw = op.seen.as_ref().is_some_and(|s| s.contains(&put.id));
         let is_between = |drop: &&Operation| {
             drop.kind == Kind::Drop
@@ -456,7 +456,7 @@ impl<'a> KeyChecker<'a> {
                 }
                 let removers = known.into_iter().flat_map(|put| {
                     let removers = self.removers(put);
-                    removers.filter(move |op| !self.may_be_of_another_generation(op, put))
+                    removers.filter(move |op| !self.may_have_drop_between(op, put))
                 });
                 for op in removers {
                     let overlaps = op.is_visible_to(get, get.end, self.n);
@@ -546,7 +546,8 @@ impl<'a> KeyChecker<'a> {
                         ));
                     }
                 }
-                // An expired value may reappear if a client has extended its TTL.
+                // Exempt values with a TTL. An expired value may reappear if a client has extended
+                // its TTL.
                 let may_return =
                     |value: &u64| self.puts.get(value).is_some_and(|p| p.ends.is_some());
                 let removed = |value: &&u64| session.removed.contains(value) && !may_return(value);

@@ -234,16 +234,16 @@ fn a_drop_removes_earlier_values_and_no_later_ones() {
         find_violations(&history(&[0, 2], 1), &[2]),
         Vec::<String>::new()
     );
-    // Such a replica also misses a delete that finds nothing in the next generation, regardless of
-    // the delete's quorum.
+    // A replica unaware of the drop also misses a delete that finds nothing in the next generation,
+    // regardless of the delete's quorum.
     let mut delete = op(2, Kind::Delete, None, 4..5);
     delete.strict = (3, 2);
     let history = [put(0, 0..1), drop.clone(), delete, get(&[0], 1)];
     assert_eq!(find_violations(&history, &[]), Vec::<String>::new());
     let [first, _, delete, get] = history;
     assert!(find_violations(&[first, delete, get], &[])[0].contains("had removed it before"));
-    // If most nodes that knew of the drop are permanently lost, it can take effect again until the
-    // survivors learn of it.
+    // If most nodes that knew of the drop are permanently lost, the drop can take effect again
+    // until the survivors learn of it.
     let mut fragile = drop.clone();
     fragile.fragile = true;
     assert_eq!(

@@ -20,11 +20,11 @@ pub struct Profile {
     pub losses: bool,
     /// Whether operators change the layout.
     pub changes: bool,
-    /// Whether layout changes also alter keyspace replication. With a single region, only some
-    /// runs do.
+    /// Whether layout changes also change keyspace replication. In single-region profiles, this
+    /// applies only to some runs.
     pub alterations: bool,
-    /// Whether the only workload is clients in all regions that race to create keys while the home
-    /// region moves. No request may fail.
+    /// Whether the run has a single workload, in which clients in all regions race to create keys
+    /// while the home region moves. No request may fail.
     pub home_moves: bool,
     /// Whether operators upgrade nodes to a version with a new feature level, and downgrade them.
     pub updates: bool,

@@ -53,11 +53,11 @@ pub enum Mutant {
     /// Tombstones are purged as soon as all replicas have confirmed them, while earlier reads are
     /// still in flight (against rule R15).
     PurgeEarly,
-    /// In the missing-value check, a replica that never had the value, or that has lost data, votes
-    /// as if it had once had the value (against rule R3).
+    /// When a node checks for missing values, replicas that never had a value or have lost data
+    /// vote as if they once had it (against rule R3).
     LetAllVote,
-    /// In the missing-value check, the other replicas vote that they never saw a deleted value. So
-    /// the checking node restores the value from an old copy (against rule R3).
+    /// When a node checks for missing values, the other replicas vote that they never saw a deleted
+    /// value. The node then restores that value from an old copy (against rule R3).
     RestoreAll,
     /// No node remembers the last commit of another node, so rollbacks are not detected (against
     /// rule R2).
@@ -130,11 +130,11 @@ pub enum Mutant {
     /// A self-contained write carries only the tombstones of the values that it replaces (against
     /// rule R14).
     CarryLastTombstone,
-    /// A record is marked self-contained although it has tombstones that its value's write did not
-    /// carry (against rule R14).
+    /// A record is marked self-contained although some of its tombstones were not sent together
+    /// with its value (against rule R14).
     MarkAllSelfContained,
-    /// A put that keeps a sibling carries all of its key's tombstones, so a replica receives a
-    /// tombstone without the value that replaced the removed one (against rule R14).
+    /// A put that keeps a sibling sends all of its key's tombstones. A replica can then receive the
+    /// tombstone of a value without the value that replaced it (against rule R14).
     CarryBesideSiblings,
     /// A Merkle leaf keeps its record header although the record has gained a sibling.
     KeepStaleHeader,
@@ -217,10 +217,11 @@ pub enum Mutant {
     CountInitialReplicas,
     /// A bucket's description shows the initial replication of its keyspace (against rule A3).
     DescribeInitialSet,
-    /// A new bucket joins the keyspace that was created with the requested replication, although it
-    /// has since been altered (against rule A4).
+    /// A new bucket joins a keyspace that originally had the requested replication, although the
+    /// keyspace's replication has changed since (against rule A4).
     ReuseAlteredSet,
-    /// The proposer of an alteration ignores the numeric quorums of buckets (against rule A6).
+    /// The proposer of a replication change ignores the numeric quorums of buckets (against rule
+    /// A6).
     AllowImpossibleQuorum,
     /// While the home region moves, a write owner's writes are acknowledged although the other home
     /// region does not have them (against rule A9).
@@ -267,12 +268,14 @@ impl Mutant {
             | Mutant::CatchUpWithoutChunks
             | Mutant::IgnoreChecksum => Profile::COUNTERS,
             Mutant::PruneRetriedIds => Profile::focused(TargetScenario::ExpiredIds),
-            // A request must load the record before a compaction or a scrub repairs it.
+            // This mutant shows only if a request loads the record before a compaction or a scrub
+            // repairs it.
             Mutant::IgnoreMissingSnapshot => Profile {
                 focus: Some(TargetScenario::LostRecords),
                 ..Profile::COLLECTIONS
             },
-            // A coordinator must miss a drop, and its quorum must overlap with that of the drop.
+            // This mutant shows only if a coordinator misses a drop, and its quorum overlaps with
+            // the drop's quorum.
             Mutant::ServeTheDropped => Profile {
                 drops: true,
                 nodes: (3, 3),
@@ -285,8 +288,8 @@ impl Mutant {
                 Profile::RESTARTS
             }
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::RESTARTS,
-            // Several buckets must share a partition. A restart reveals the defect, because it
-            // compares the stored Merkle sums with the leaves.
+            // These mutants show only if several buckets share a partition. A restart reveals them,
+            // because the node then compares the stored Merkle sums with the leaves.
             Mutant::LoseOtherLeaves | Mutant::KeepDroppedLeaves => Profile {
                 changes: false,
                 nodes: (3, 3),
@@ -297,8 +300,8 @@ impl Mutant {
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite | Mutant::OverrideExplicitBucket => {
                 Profile::CALM
             }
-            // With faults, the checker would tolerate the wrong hash fields that this mutant
-            // causes.
+            // Disable faults. With faults, the checker would tolerate the wrong hash fields that
+            // this mutant causes.
             Mutant::LoseMarks => Profile {
                 faults: false,
                 partitions: 2,
@@ -326,7 +329,8 @@ impl Mutant {
                 operations: (400, 400),
                 ..Profile::ALTERATIONS
             },
-            // This mutant needs alterations that increase the size of a majority, as most do here.
+            // This mutant needs replication changes that increase the size of a majority. Most
+            // changes in this profile do.
             Mutant::CountInitialReplicas => Profile {
                 copies: 1,
                 nodes: (7, 7),

@@ -153,7 +153,8 @@ fn add_common_faults(world: &mut World) {
         if !has_own_operator {
             actors.add_fault(LayoutChangeFault::new(gap_us));
         }
-        // In `lifecycle`, a node that gains no partition may still need disk space to recover.
+        // Never keep disks full in `lifecycle`, where a node that gains no partition may still need
+        // disk space to recover.
         let has_full_disks = !profile.lifecycle && world.scope.kinds.contains(&FaultKind::FullDisk);
         actors.add_fault(RebalanceFinalizer::new(has_full_disks));
     }

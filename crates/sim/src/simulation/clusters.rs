@@ -56,7 +56,8 @@ fn draw_linearizable_cluster(seed: u64, profile: &Profile) -> Profile {
         3 | 4 => (1, 5, (5, 5)),
         _ => (3, 1, (3, 4)),
     };
-    // Without alterations, a random change could remove a region that the buckets use.
+    // Allow membership changes only with a single region. Otherwise, a random change could remove a
+    // region that the buckets use.
     let changes = profile.changes && regions == 1 && (profile.restarts || rng.random_bool(0.4));
     Profile {
         regions,

@@ -40,7 +40,7 @@ impl<'a> FinalStateChecker<'a> {
     /// replicas. Returns the values that each key has.
     pub(super) fn check_convergence(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
         if world.profile.mixed || (world.profile.collections && world.profile.changes) {
-            // A layout may have been chosen just after the faults had ended.
+            // Finish any layout change that was chosen just after the faults ended.
             finish_change(world, false);
         }
         if world.profile.linearizable {
@@ -59,20 +59,20 @@ impl<'a> FinalStateChecker<'a> {
         let mut listed = list_all(world, Quorum::All);
         world.run_for(SETTLE_US);
         if listed.is_none() {
-            // The listing may have failed because it triggered a repair whose sync failed. That
+            // List again. The first listing may have triggered a repair whose sync failed, and that
             // disk has been replaced by now.
             listed = list_all(world, Quorum::All);
         }
         run_until_converged(world);
-        // The replicas must remain converged.
+        // Keep running, to check that the replicas remain converged.
         world.run_for(STABLE_US);
         check_hints_are_gone(world);
         if listed.is_none() {
-            // A node that lost data cannot list keys until it has recovered.
+            // List again, because a node that lost data cannot list keys until it has recovered.
             listed = list_all(world, Quorum::All);
         }
-        // Idempotency records of increments may have expired meanwhile. They leave tombstones,
-        // which are garbage-collected.
+        // Converge again. Idempotency records of increments may have expired meanwhile, and their
+        // tombstones must be garbage-collected.
         run_until_converged(world);
         // Compare the replicas before any read has repaired them.
         self.compare_registers(world);
@@ -80,10 +80,10 @@ impl<'a> FinalStateChecker<'a> {
         check_no_maintenance_is_left(world);
         check_key_counts(world);
         check_corruption_was_injected(world);
-        // The first reads repair the replicas.
+        // Read all keys once to trigger read repair.
         self.read_all(world);
         world.run_for(SETTLE_US);
-        let final_values = self.values_at_rest(world);
+        let final_values = self.read_final_values(world);
         self.compare_registers(world);
         // The replicas of other keys may differ for a moment, because they remove expired
         // idempotency records at different times.
@@ -151,7 +151,7 @@ impl<'a> FinalStateChecker<'a> {
 
     /// Runs the shorter final checks of the alteration profiles. Returns the values of each key.
     fn check_alterations_at_rest(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
-        // A layout may have been chosen just after the faults had ended.
+        // Finish any layout change that was chosen just after the faults ended.
         finish_change(world, false);
         if world.scope.may_corrupt() {
             // Give scrubs time to find corruption that causes no replica divergence.
@@ -166,14 +166,14 @@ impl<'a> FinalStateChecker<'a> {
         check_no_maintenance_is_left(world);
         check_corruption_was_injected(world);
         check_keyspace_purge(world);
-        let final_values = self.values_at_rest(world);
+        let final_values = self.read_final_values(world);
         ActorRegistry::each_workload(world, |workload, world| workload.check(world));
         world.publish(Observation::Quiescent);
         final_values
     }
 
     /// Reads each key from all replicas, which must succeed. Returns the values of each key.
-    fn values_at_rest(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
+    fn read_final_values(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
         let mut final_values = Vec::new();
         for (key, values) in self.read_all(world) {
             match values {

@@ -24,7 +24,7 @@ use crate::fault_model::LATE_MERGE_US_MAX;
 use crate::history::Outcome;
 use crate::oracle::{check_key, check_listings};
 use crate::profile::Profile;
-use crate::workloads::registers::quorum_replicas;
+use crate::workloads::registers::quorum_replica_count;
 use crate::workloads::{flood, retirements};
 use crate::world::actors::{ActorRegistry, ActorRequirement, Observation};
 use crate::world::{SETTLE_US, STATUS_US, World};
@@ -78,7 +78,7 @@ impl Simulation {
         let at_rest = FinalStateChecker::new(&mix.keys).check_convergence(&mut world);
         world.publish(Observation::Finished);
         let history: Vec<_> = world.actors.history().cloned().collect();
-        let n = quorum_replicas(&world, &mix);
+        let n = quorum_replica_count(&world, &mix);
         for (key, values) in &at_rest {
             world.violations.extend(check_key(key, n, &history, values));
             world.violations.extend(check_listings(key, n, &history));
@@ -139,8 +139,8 @@ fn run_healing(world: &mut World) {
         world.run_for(TTL_MS_MAX * 1_000 + 2 * world.cluster.ttl_skew_us() + SWEEP_US);
     }
     if world.actors.has_drops() || world.actors.needs(ActorRequirement::TimeToCompareTables) {
-        // A node that has missed a drop learns of it by comparing bucket tables, with one peer at a
-        // time.
+        // Wait until all nodes know of every bucket drop. A node that missed a drop learns of it by
+        // comparing bucket tables with one peer at a time.
         world.run_for(COMPARE_ALL_TABLES_US);
     }
     world.publish(Observation::Healed);

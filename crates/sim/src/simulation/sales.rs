@@ -22,14 +22,14 @@ const CARTS: &str = "cart-set";
 const ORDERS: &str = "orders";
 
 /// Builds a conditional write to the item.
-fn conditional_write(action: Action, condition: Condition) -> Request {
+fn build_conditional_write(action: Action, condition: Condition) -> Request {
     Request::Write(Write::one(KeyWrite {
         condition: Some(condition),
         ..KeyWrite::new(BUCKET, KEY, action)
     }))
 }
 
-fn crdt_update(bucket: &str, operation: &Operation) -> Request {
+fn build_crdt_update(bucket: &str, operation: &Operation) -> Request {
     let action = Action::change(operation.encode());
     Request::Write(Write::one(KeyWrite::new(bucket, KEY, action)))
 }
@@ -39,7 +39,7 @@ fn is_written(response: &Response) -> bool {
 }
 
 pub(crate) fn check_sales(world: &mut World) {
-    // If nodes were permanently lost, the remaining ones may not accept writes.
+    // Skip this check if nodes were permanently lost, because the survivors may not accept writes.
     if world.fault_log.disaster.is_some() {
         return;
     }
@@ -49,7 +49,7 @@ pub(crate) fn check_sales(world: &mut World) {
         .flat_map(|node| node.inspect().buckets())
         .any(|entry| entry.name == BUCKET && entry.is_explicit && !entry.is_created());
     if is_dropped {
-        // A client has dropped the bucket, so it rejects writes.
+        // Recreate the bucket, because a dropped bucket rejects writes.
         world.submit_and_wait(set_bucket(BUCKET, PropertyChanges::default()));
     }
     let buckets = [
@@ -58,27 +58,28 @@ pub(crate) fn check_sales(world: &mut World) {
         (ORDERS, BucketKind::MultiValue),
     ];
     let are_created = buckets.map(|(bucket, kind)| create_bucket(world, bucket, kind));
-    // A node that does not know a bucket's `group_by` may choose a different coordinator.
+    // Wait until all nodes know the buckets. A node that does not know a bucket's `group_by` may
+    // choose a different coordinator.
     world.run_for(COMPARE_ALL_TABLES_US);
     let put = |value: &str| Action::put(Value::new(value.to_owned()));
-    let create = conditional_write(put("first"), Condition::Absent);
+    let create = build_conditional_write(put("first"), Condition::Absent);
     race_buyers(world, "puts if absent", 1, &create);
     if let Some(first) = read_item_condition(world) {
         race_buyers(
             world,
             "puts if unchanged",
             1,
-            &conditional_write(put("second"), first),
+            &build_conditional_write(put("second"), first),
         );
     }
     if let Some(second) = read_item_condition(world) {
-        let take = conditional_write(Action::Delete, second);
+        let take = build_conditional_write(Action::Delete, second);
         race_buyers(world, "deletes if unchanged", 1, &take);
     }
     if are_created.contains(&false) {
         return;
     }
-    let stocked = world.submit_and_wait(crdt_update(STOCK, &Operation::Increment(2)));
+    let stocked = world.submit_and_wait(build_crdt_update(STOCK, &Operation::Increment(2)));
     if stocked.as_ref().is_some_and(is_written) {
         let take = Operation::BoundedIncrement {
             by: -1,
@@ -88,7 +89,7 @@ pub(crate) fn check_sales(world: &mut World) {
             world,
             "increments with a minimum",
             2,
-            &crdt_update(STOCK, &take),
+            &build_crdt_update(STOCK, &take),
         );
     }
     if let Some(order) = prepare_order(world) {
@@ -130,7 +131,7 @@ fn read_item_condition(world: &mut World) -> Option<Condition> {
 fn prepare_order(world: &mut World) -> Option<Request> {
     let add = vec!["tea".to_owned()];
     let remove = Vec::new();
-    world.submit_and_wait(crdt_update(CARTS, &Operation::Change { add, remove }));
+    world.submit_and_wait(build_crdt_update(CARTS, &Operation::Change { add, remove }));
     let cart = read_content(world, CARTS)?;
     let take = KeyWrite {
         context: Some(cart.context().clone()),

@@ -20,8 +20,8 @@ use crate::workloads::expiring;
 use crate::world::World;
 use crate::world::cluster::Cluster;
 
-/// A [`World`] that has no workloads or faults yet, plus those of their randomly drawn settings on
-/// which its configuration depends.
+/// A [`World`] without workloads or faults. Also holds the random workload and fault settings that
+/// had to be drawn first to configure the world.
 pub(crate) struct Setup {
     pub(super) world: World,
     pub(super) mix: OperationMix,
@@ -52,7 +52,8 @@ impl Setup {
         }
         faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
         let mut cold_reads = ColdReadFault::draw(seed, profile, faults.is_none());
-        // A slow disk is a fault: its replica rejects reads, and fallbacks take its place.
+        // Disable slow disks in profiles with a fixed set of faults. A replica with a slow disk
+        // rejects reads, so fallbacks would take its place.
         let has_fixed_faults =
             profile.focus.is_some() || profile.overload || profile.pauses || profile.home_moves;
         if has_fixed_faults || profile.degraded {
@@ -60,7 +61,8 @@ impl Setup {
         }
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         if profile.overload {
-            // A request may wait for a stalled node, and then in its queues.
+            // Allow four seconds, because a request may wait for a stalled node and then in that
+            // node's queues.
             faults.parked_us_max = 4_000_000;
         }
         let cluster = Cluster::new(profile, layout, machines);
@@ -75,7 +77,8 @@ impl Setup {
         }
         tune_maintenance(&mut world.cluster.limits, profile, cold_reads.as_ref());
         if profile.degraded {
-            // The fast clock must be within the skew that replicas allow before they purge values.
+            // Allow the production clock skew, so that the degraded node's fast clock stays within
+            // the margin for purging expired values.
             world.cluster.limits.ttl_skew_max = Limits::default().ttl_skew_max;
         }
         Setup {
@@ -112,10 +115,10 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     // concurrent repair.
     let hedge_percent = [0, 10, 10, 100][rng.random_range(0..4)];
     let repairs_max = [1, 64][rng.random_range(0..2)];
-    // In some runs, a few writes already exceed the backlog limit of a busy disk.
+    // In some runs, set the disk backlog limit so low that a few pending writes exceed it.
     let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
-    // The checks of ownership transfers and sloppy quorums are exact only while replicas accept all
-    // writes.
+    // Remove the limit in profiles that check ownership transfers or sloppy quorums. Those checks
+    // are exact only if replicas accept all writes.
     let disk_backlog_bytes_max =
         if profile.restarts || profile.pauses || profile.cuts || profile.degraded {
             usize::MAX
@@ -156,7 +159,7 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
         limits.leases_max = 1;
     }
     if is_directed {
-        // Tight limits would only keep the run from reaching its target scenario.
+        // Relax the limits, which would otherwise keep the run from reaching its target scenario.
         limits.hint_bytes_max = u64::MAX;
     }
     if is_directed || profile.retirements {
@@ -169,10 +172,11 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     limits
 }
 
-/// Sets the permitted faults and the node limits of a run with keyspace alterations.
+/// Sets the permitted faults and the node limits of a run with replication changes.
 fn prepare_alterations(world: &mut World, seed: u64) {
     let is_short = world.profile.alters_regions() || world.profile.linearizable;
-    // Operators may declare nodes dead if and only if no disk loses data.
+    // A keyspace may shrink to one replica only if no disk loses data. `may_declare_dead` is true
+    // in exactly those runs.
     let may_shrink = is_short
         && world.scope.may_declare_dead
         && (world.profile.home_moves || !seed.is_multiple_of(3));
@@ -189,7 +193,7 @@ fn prepare_alterations(world: &mut World, seed: u64) {
 
 /// Sets the intervals and rates of background work, which depend on the other limits.
 fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&ColdReadFault>) {
-    // Frequent maintenance would take most of the CPU time of a long run.
+    // In a long run, use long intervals. Frequent maintenance would take most of the CPU time.
     let is_long = limits.ttl_skew_max > Duration::from_micros(SKEW_US);
     limits.anti_entropy_interval = Duration::from_secs(match profile.focus {
         _ if is_long => 300,
@@ -198,11 +202,13 @@ fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&
     });
     limits.tombstone_gc_interval = match profile.mutant {
         Some(Mutant::PurgeEarly) => Duration::from_millis(10),
-        // Garbage collection would spread the tombstones before the late values arrive.
+        // Delay garbage collection. Otherwise, it would spread the tombstones before the late
+        // values arrive.
         _ if profile.focus == Some(TargetScenario::LateMerges) => Duration::from_secs(25),
         _ => limits.timeout_max,
     };
-    // If the profile always loses data, scrubs must find the loss while clients still write.
+    // Scrub more often if the profile always loses data, so that scrubs find the loss while clients
+    // still write.
     limits.scrub_interval = Duration::from_secs(if is_long {
         300
     } else if !profile.losses {

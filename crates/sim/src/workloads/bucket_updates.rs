@@ -25,8 +25,8 @@ const BUCKETS: usize = 12;
 const EARLY_BUCKETS: usize = 3;
 const ROUND_GAP_US_MAX: u64 = 1_000_000;
 
-/// The limit that the client sets first. It sets the lower limit second, because the greater value
-/// wins if both updates get the same version.
+/// The limit that the client sets first, before it lowers it. In this order, a version collision is
+/// visible, because the greater value wins if two updates get the same version.
 const HIGH_LIMIT: u32 = 16;
 const LOW_LIMIT: u32 = 8;
 

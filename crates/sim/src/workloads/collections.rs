@@ -19,7 +19,7 @@ use rand_chacha::ChaCha12Rng;
 
 use super::CREATE_US;
 use super::log::{Log, LoggedRequest};
-use super::redis::{change_write, command, had_no_faults};
+use super::redis::{build_key_write, command, had_no_faults};
 use crate::history::Outcome;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
@@ -80,7 +80,7 @@ fn key_purpose(key: &str) -> &str {
 }
 
 /// Builds a request that reads a key's entire value.
-fn read_request(key: &str, r: Quorum) -> Request {
+fn build_read_request(key: &str, r: Quorum) -> Request {
     let line = match key_purpose(key) {
         "list" => "LRANGE 0 -1",
         "zset" => "ZRANGE 0 -1",
@@ -97,7 +97,7 @@ fn read_request(key: &str, r: Quorum) -> Request {
 fn parse_elements(response: Response) -> Option<Vec<String>> {
     let replies = match response.into_key_response().ok()? {
         KeyResponse::Replies(replies) => replies,
-        // The node does not know the bucket yet.
+        // Treat this as empty: a node that does not know the bucket reports the key as absent.
         KeyResponse::Absent => return Some(Vec::new()),
         _ => return None,
     };
@@ -139,7 +139,7 @@ impl CollectionWorkload {
                 return (
                     key.clone(),
                     Effect::Read,
-                    read_request(&key, Quorum::Count(1)),
+                    build_read_request(&key, Quorum::Count(1)),
                 );
             }
             ("list", 3) => (Effect::PushLeft, format!("LPUSH {b} {a}")),
@@ -149,7 +149,7 @@ impl CollectionWorkload {
             (_, 3..=5) => (Effect::PushRight, format!("ZADD {id} {a} {id} {b}")),
             _ => (Effect::Pop, "ZPOPMIN".to_owned()),
         };
-        let write = change_write(BUCKET_NAME, &key, &[command(&line)]);
+        let write = build_key_write(BUCKET_NAME, &key, &[command(&line)]);
         (key, effect, write_one(write, Options::default()))
     }
 
@@ -368,7 +368,7 @@ impl Workload for CollectionWorkload {
         }
         for (_, key) in self.keys() {
             let converged = world
-                .submit_and_wait(read_request(&key, Quorum::All))
+                .submit_and_wait(build_read_request(&key, Quorum::All))
                 .and_then(parse_elements);
             let checked = match &converged {
                 Some(converged) => self.check_key(world, &key, converged),

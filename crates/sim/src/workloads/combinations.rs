@@ -91,8 +91,9 @@ impl Fuzzer {
         if !rng.random_bool(0.25) {
             return None;
         }
-        // A write can span several buckets only if they have the same `n` and `group_by`. With
-        // fewer replicas than the default, one disk failure could lose a value permanently.
+        // Use one `n` for all buckets, because a write can span buckets only if they have the same
+        // `n` and `group_by`. Never go below the default, where one disk failure could lose a value
+        // permanently.
         let n = [None, Some(copies), Some(copies + 1)][rng.random_range(0..3)];
         let group_by = rng.random_bool(0.7).then(|| "-".to_owned());
         let properties = |kind| PropertyChanges {

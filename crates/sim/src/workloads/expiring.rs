@@ -88,7 +88,7 @@ fn bucket_name(kind: BucketKind) -> String {
 }
 
 /// Returns the value in a response and its expiry time, or `None` if there is no value.
-fn value_and_expiry(response: &Response) -> Option<(Value, Option<u64>)> {
+fn parse_value_and_expiry(response: &Response) -> Option<(Value, Option<u64>)> {
     let Ok(KeyResponse::Found(content)) = response.clone().into_key_response() else {
         return None;
     };
@@ -134,7 +134,7 @@ impl ExpiryWorkload {
     }
 
     /// Returns a request that creates the first missing bucket, if any.
-    fn bucket_creation(&self) -> Option<(String, Op, Request)> {
+    fn build_bucket_creation(&self) -> Option<(String, Op, Request)> {
         let is_created = |kind| {
             self.log
                 .requests_for_key("")
@@ -161,25 +161,25 @@ impl ExpiryWorkload {
         let text = format!("v{id}");
         if kind == BucketKind::Counter && !may_last {
             op.adds = Some(text);
-            let action = add_action(&op, ExpirySpec::MsIfNew(TTL_MS));
-            return write_request(format!("{LIMITER}{number}"), op, action, options);
+            let action = build_add_action(&op, ExpirySpec::MsIfNew(TTL_MS));
+            return build_write_request(format!("{LIMITER}{number}"), op, action, options);
         }
         // Most deletes happen early, so that the key's next value receives many operations.
         let is_early = now % self.key_us < KEY_US / 4;
         op.deletes = rng.random_bool(if is_early { 0.1 } else { 0.005 });
         if op.deletes {
-            return write_request(key, op, Action::Delete, options);
+            return build_write_request(key, op, Action::Delete, options);
         }
         op.lasts = may_last && rng.random_bool(0.1);
-        // A TTL extension may be lost once two newer values exist. For keys that may be extended,
-        // the TTL is therefore long enough for one newer value, but not for two.
+        // For keys whose TTL may be extended, use a longer TTL that leaves time for one newer value
+        // but not two. An extension may be lost once two newer values exist.
         let ttl_ms = if may_last {
             rng.random_range(7 * TTL_MS..9 * TTL_MS)
         } else {
             rng.random_range(TTL_MS..3 * TTL_MS)
         };
         if rng.random_bool(0.5) {
-            // With a quorum of one, an isolated node can apply the change.
+            // Sometimes use a quorum of one, so that an isolated node can apply the change.
             let quorum = rng.random_bool(0.5).then_some(Quorum::Count(1));
             options.r = quorum;
             options.w = quorum;
@@ -189,7 +189,7 @@ impl ExpiryWorkload {
             } else {
                 ExpirySpec::Ms(ms)
             };
-            return write_request(key, op, Action::Expire(expiry), options);
+            return build_write_request(key, op, Action::Expire(expiry), options);
         }
         op.adds = Some(text);
         let expiry = match (op.lasts, rng.random_bool(0.5)) {
@@ -197,8 +197,8 @@ impl ExpiryWorkload {
             (false, true) => ExpirySpec::MsIfNew(ttl_ms),
             (false, false) => ExpirySpec::MsAtLeast(ttl_ms),
         };
-        let action = add_action(&op, expiry);
-        write_request(key, op, action, options)
+        let action = build_add_action(&op, expiry);
+        build_write_request(key, op, action, options)
     }
 
     /// Checks that a rate limiter never counts expired increments. Clock skew applies twice: when
@@ -300,7 +300,7 @@ impl Op {
 }
 
 /// Builds the action for `op`: a set addition, an increment by one, or an `lww` put.
-fn add_action(op: &Op, expiry: ExpirySpec) -> Action {
+fn build_add_action(op: &Op, expiry: ExpirySpec) -> Action {
     let text = op.adds.clone().unwrap_or_default();
     let expiry = Some(expiry);
     let operation = match op.kind {
@@ -325,7 +325,12 @@ fn add_action(op: &Op, expiry: ExpirySpec) -> Action {
     })
 }
 
-fn write_request(key: String, op: Op, action: Action, options: Options) -> (String, Op, Request) {
+fn build_write_request(
+    key: String,
+    op: Op,
+    action: Action,
+    options: Options,
+) -> (String, Op, Request) {
     let request = write_one(KeyWrite::new(bucket_name(op.kind), &key, action), options);
     (key, op, request)
 }
@@ -344,7 +349,7 @@ impl Workload for ExpiryWorkload {
             return;
         }
         let (key, op, request) = self
-            .bucket_creation()
+            .build_bucket_creation()
             .unwrap_or_else(|| self.draw_request(world.now));
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
@@ -355,7 +360,7 @@ impl Workload for ExpiryWorkload {
     }
 
     fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
-        let found = value_and_expiry(&responded.response);
+        let found = parse_value_and_expiry(&responded.response);
         let expires_ms = found.as_ref().and_then(|(_, expires_ms)| *expires_ms);
         let late_ms = world.scope.late_us / 1_000 + response_age_ms(world, responded.written_at);
         if has_definitely_expired(world, expires_ms, late_ms) {
@@ -412,7 +417,7 @@ impl Workload for ExpiryWorkload {
             let response = world.read_at_rest(&bucket, &key);
             let value = response
                 .as_ref()
-                .and_then(value_and_expiry)
+                .and_then(parse_value_and_expiry)
                 .map(|(value, _)| value);
             let no_data_loss = world.has_kept_all_data();
             let violations = &mut world.violations;

@@ -56,7 +56,7 @@ enum Op {
         version: u64,
     },
     Put(Bucket),
-    /// An alteration that would leave this bucket with a single replica.
+    /// A replication change that would leave this bucket with a single replica.
     Shrink(Bucket),
 }
 
@@ -89,7 +89,7 @@ impl Bucket {
 
     /// Builds a layout request that leaves this bucket one replica. Returns `None` if the node does
     /// not know the bucket.
-    fn shrink_request(&self, world: &World, node: usize) -> Option<Request> {
+    fn build_shrink_request(&self, world: &World, node: usize) -> Option<Request> {
         let node = world.cluster.hosts[node].node.as_ref()?;
         let entry = node
             .inspect()
@@ -131,8 +131,8 @@ impl KeyspaceWorkload {
         }
     }
 
-    /// Draws from few replication settings, so that the client often requests those of an altered
-    /// keyspace.
+    /// Draws bucket properties from only a few replication settings, so that the client often
+    /// requests the original settings of a keyspace that has since been altered.
     fn draw_properties(&mut self, world: &World) -> PropertyChanges {
         let region_count = self.rng.random_range(1..=2);
         let regions =
@@ -160,7 +160,7 @@ impl KeyspaceWorkload {
         }
         let bucket = self.buckets.choose(&mut self.rng)?.clone();
         if bucket.has_w && self.rng.random_bool(0.2) {
-            let request = bucket.shrink_request(world, node)?;
+            let request = bucket.build_shrink_request(world, node)?;
             return Some((Op::Shrink(bucket), request));
         }
         let put = KeyWrite::new(&bucket.name, name, Action::put(Value::new("v")));
@@ -228,7 +228,8 @@ impl Workload for KeyspaceWorkload {
             .record_response(world.now, reply.caller, &reply.response);
         match (&sent.op, &reply.response) {
             (Op::Create { requested, version }, Response::Bucket(bucket)) => {
-                // A later layout may already have altered the bucket's keyspace.
+                // Compare the replication only if the layout is unchanged. A later layout may have
+                // altered the bucket's keyspace.
                 if *version == layout_version_at(world, reply.node)
                     && !has_requested_replication(bucket, requested)
                 {
@@ -242,7 +243,8 @@ impl Workload for KeyspaceWorkload {
                     has_w: requested.w.is_some(),
                 });
             }
-            // A node that does not know the bucket yet writes to an earlier generation.
+            // Track the put only if it reached this generation. A node with stale metadata may have
+            // written it to an earlier one.
             (Op::Put(bucket), Response::Keys(_)) if bucket.is_stored(world, &sent.key) => {
                 self.puts.push((bucket.clone(), sent.key.clone()));
             }

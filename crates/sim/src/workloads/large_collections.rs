@@ -16,7 +16,7 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};
-use super::redis::{change_write, command, had_no_faults};
+use super::redis::{build_key_write, command, had_no_faults};
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;
 use crate::profile::Profile;
@@ -127,7 +127,7 @@ impl Collection {
         if is_redis && let Some(ms) = ttl_ms {
             operations.push(command(&format!("PEXPIRE {ms}")));
         }
-        let mut write = change_write(&self.bucket(), &self.key, &operations);
+        let mut write = build_key_write(&self.bucket(), &self.key, &operations);
         if let Action::Change(change) = &mut write.action
             && !is_redis
         {
@@ -262,7 +262,7 @@ impl LargeCollectionWorkload {
             ..Options::default()
         };
         let id = self.log.sent.len();
-        // Recent elements are the most likely ones to differ between replicas.
+        // Prefer recent elements, which are the most likely to differ between replicas.
         let skipped = self.rng.random_range(0..8);
         let names: Vec<_> = self
             .additions(&collection.key)
@@ -340,8 +340,8 @@ impl LargeCollectionWorkload {
                 _ => None,
             })
             .collect();
-        // During failures, two replicas may act as the write owner, and one may have missed the
-        // addition.
+        // During faults, a removal that replied 0 may have missed the addition, because two
+        // replicas may act as the write owner.
         let may_have_missed =
             |removal: &LoggedRequest<Op>| removal.op.removed_nothing && !had_no_faults(world);
         for (name, add) in additions {
@@ -451,7 +451,7 @@ impl Workload for LargeCollectionWorkload {
         world.count(REQUESTS_SUCCEEDED);
         sent.op.removed_nothing =
             matches!(sent.op.effect, Effect::Remove(_)) && is_zero_reply(&response);
-        // A node that does not know the bucket yet reports the key as absent.
+        // Ignore `Absent`, which a node returns if it has not learned of the bucket.
         if let Effect::Read(name) = &sent.op.effect
             && response != KeyResponse::Absent.into()
         {

@@ -121,10 +121,10 @@ pub(crate) struct RedisWorkload {
 }
 
 fn write(key: &str, operations: &[Operation]) -> KeyWrite {
-    change_write(BUCKET_NAME, key, operations)
+    build_key_write(BUCKET_NAME, key, operations)
 }
 
-pub(crate) fn change_write(bucket: &str, key: &str, operations: &[Operation]) -> KeyWrite {
+pub(crate) fn build_key_write(bucket: &str, key: &str, operations: &[Operation]) -> KeyWrite {
     let change = Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
         ..Change::default()
@@ -394,7 +394,8 @@ impl RedisWorkload {
             _ => {}
         }
         if effect == Effect::Extend {
-            // The primaries may delete a value before a hint with its expiry time arrives.
+            // Disable sloppy quorums. Otherwise, the primaries could delete the value before a hint
+            // with its new expiry time arrives.
             options.sloppy = Some(false);
             options.r = Some(Quorum::Count(1));
             options.w = Some(Quorum::Count(1));
@@ -478,7 +479,7 @@ pub(crate) fn had_no_faults(world: &World) -> bool {
 }
 
 /// Reads a value after convergence. Returns an error message if the response is not a Redis value.
-fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
+fn read_final_value(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
     match world
         .read_at_rest(BUCKET_NAME, key)
         .map(Response::into_key_response)
@@ -621,7 +622,7 @@ impl Workload for RedisWorkload {
             return;
         }
         for (_, key) in self.keys() {
-            let violations = match value_at_rest(world, &key) {
+            let violations = match read_final_value(world, &key) {
                 Ok(value) => {
                     check_type(world, &key, value.as_ref());
                     self.check_value(&key, value.as_ref(), world.has_kept_all_data())

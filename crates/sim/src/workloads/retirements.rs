@@ -165,7 +165,8 @@ impl RetirementWorkload {
         let region = retiring_region(world);
         let has_region = |layout: &Layout| layout.regions().any(|name| name == region);
         let nodes = || world.cluster.running_nodes();
-        // A node that is behind may still use the layout of an earlier retirement.
+        // Use the most up-to-date node's layouts. A lagging node may still use the layout of an
+        // earlier retirement.
         let latest = nodes()
             .map(Node::layouts)
             .max_by_key(|l| l.current.version());
@@ -212,7 +213,7 @@ impl Workload for RetirementWorkload {
         }
         if step == self.starts[0] {
             self.send(world, String::new(), Op::Other, |world, node| {
-                world.cluster.region_change_request(node, false)
+                world.cluster.build_region_change_request(node, false)
             });
         }
         if step == self.starts[1] {
@@ -227,7 +228,8 @@ impl Workload for RetirementWorkload {
         if step < PUT_STEPS {
             return self.put_or_list(world, race);
         }
-        // A leftover bucket would make the next retirement fail immediately.
+        // Drop the bucket, because a leftover bucket would make the next retirement fail
+        // immediately.
         let drops = step == PUT_STEPS && self.rng.random_bool(0.5)
             || step == STEPS - 20 && race as u64 + 1 < RACES;
         if drops || self.races[race].is_dropped && step.is_multiple_of(5) {
@@ -235,7 +237,7 @@ impl Workload for RetirementWorkload {
         }
         if step >= RETURN_STEP && step.is_multiple_of(5) {
             self.send(world, String::new(), Op::Other, |world, node| {
-                world.cluster.region_change_request(node, true)
+                world.cluster.build_region_change_request(node, true)
             });
         }
     }
@@ -246,7 +248,8 @@ impl Workload for RetirementWorkload {
             .record_response(world.now, reply.caller, &reply.response);
         match (sent.op, &reply.response) {
             (Op::Put { race, generation }, Response::Keys(_)) => {
-                // After a crash, the node may have forgotten the bucket, and used the defaults.
+                // Track the put only if it reached this generation. After a crash, the node may
+                // have forgotten the bucket and used the defaults.
                 let mut nodes = world.cluster.running_nodes();
                 let bucket = bucket_name(race);
                 if nodes.any(|node| {

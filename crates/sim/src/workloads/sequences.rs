@@ -13,7 +13,7 @@ use quorate_protocol::{BucketKind, Get, KeyResponse, Options, Quorum, Request, R
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-use super::redis::{change_write, command};
+use super::redis::{build_key_write, command};
 use crate::clients::SKEW_US;
 use crate::history::Outcome;
 use crate::profile::{Mutant, Profile};
@@ -93,15 +93,19 @@ impl SequenceWorkload {
             ..Options::default()
         };
         let operation = command(client.script.0[client.acknowledged]);
-        let keys = vec![change_write(BUCKET_NAME, &key_name(number), &[operation])];
+        let keys = vec![build_key_write(
+            BUCKET_NAME,
+            &key_name(number),
+            &[operation],
+        )];
         Write { keys, options }
     }
 
     fn send(&mut self, world: &mut World, caller: u64, request: Request) {
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let client_timeout_us = client_timeout_us(TIMEOUT_MS);
-        // Faults rarely delay a request until after the next write, so the calm profile injects
-        // such delays. There, no other fault can excuse a wrong value.
+        // Delay some requests until after the next write, which faults rarely do. Do so only in the
+        // calm profile, where no other fault can explain a wrong value.
         let may_delay = self.has_bucket && world.profile.name == Profile::CALM.name;
         if may_delay && self.rng.random_bool(0.3) {
             world.schedule(GAP_US, Event::Return(caller, None));
@@ -163,7 +167,8 @@ impl Workload for SequenceWorkload {
         }
         client.requests += 1;
         let pause_us = match outcome {
-            // During faults, the first replica may lack the value. The removal then reports 0.
+            // Stop this client if the removal found nothing. During faults, the first replica may
+            // lack the value.
             Outcome::Ok if response == Some(number_reply(0)) => return,
             Outcome::Ok => {
                 client.acknowledged += 1;

@@ -99,7 +99,7 @@ fn parse_number(text: &[u8]) -> Option<i64> {
 }
 
 /// Returns the number and context in a get response. An absent key counts as 0.
-fn number_and_context(response: KeyResponse) -> Option<(i64, Bytes)> {
+fn parse_number_and_context(response: KeyResponse) -> Option<(i64, Bytes)> {
     match response {
         KeyResponse::Absent => Some((0, Bytes::new())),
         KeyResponse::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value) {
@@ -113,7 +113,7 @@ fn number_and_context(response: KeyResponse) -> Option<(i64, Bytes)> {
 }
 
 /// The number in the reply to a `GET`.
-fn number_in_reply(response: &KeyResponse) -> Option<i64> {
+fn parse_reply_number(response: &KeyResponse) -> Option<i64> {
     let KeyResponse::Replies(replies) = response else {
         return None;
     };
@@ -277,14 +277,14 @@ impl Workload for TransferWorkload {
             return;
         };
         let numbers: Option<Vec<i64>> = match op.task {
-            _ if op.reads_key() => match responses.pop().and_then(number_and_context) {
+            _ if op.reads_key() => match responses.pop().and_then(parse_number_and_context) {
                 Some(read) => {
                     op.read.push(read);
                     return self.send(world, tag, op);
                 }
                 None => None,
             },
-            Task::Mget => responses.iter().map(number_in_reply).collect(),
+            Task::Mget => responses.iter().map(parse_reply_number).collect(),
             Task::ReadingScript => Some(op.read.iter().map(|(number, _)| *number).collect()),
             _ => return,
         };
@@ -324,7 +324,7 @@ impl Workload for TransferWorkload {
         for tag in self.tags() {
             let amounts = ["from", "to"].map(|name| {
                 let response = world.read_at_rest(BUCKET_NAME, &key_name(&tag, name))?;
-                Some(number_and_context(response.into_key_response().ok()?)?.0)
+                Some(parse_number_and_context(response.into_key_response().ok()?)?.0)
             });
             if !matches!(amounts, [Some(from), Some(to)] if from + to == 0) {
                 let violation = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");

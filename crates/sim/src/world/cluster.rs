@@ -33,7 +33,8 @@ pub(crate) struct Cluster {
     /// A layout whose change is complete: the first one during the fault phase, and the last one
     /// after healing.
     pub(crate) settled_layout: Layout,
-    /// The number of replicas per key. With alterations, the minimum that any layout may have.
+    /// The number of replicas per key. If the replication factor changes during the run, this is
+    /// its lower bound.
     pub(crate) n: usize,
     /// The number of machines in each region. Several nodes may share a machine.
     pub(crate) machines: usize,
@@ -164,10 +165,11 @@ impl Cluster {
         config
     }
 
-    /// Returns the size limit for the tombstones that a node's overwrites carry. With 0, which some
-    /// runs use on all nodes, garbage collection purges the tombstones of all replaced values.
+    /// Returns the maximum size of the tombstones that a node sends along with an overwrite. Some
+    /// runs use 0 on all nodes, which leaves all tombstones to garbage collection.
     fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
-        // Late merges are dangerous mostly for tombstones that do not travel with their values.
+        // Use 0 more often in the `LateMerges` scenario. Late merges are most dangerous if
+        // tombstones are not sent with their values.
         let has_late_merges = self.profile.focus == Some(TargetScenario::LateMerges);
         let seeds_in_eight = if has_late_merges { 6 } else { 1 };
         if self.hosts[0].seed[2] % 8 < seeds_in_eight {
@@ -350,9 +352,9 @@ impl Cluster {
             .chain(0..1 << 20)
     }
 
-    /// A request for a layout with the nodes of all regions, or only of [`HOME`]. `None` if this
-    /// node is down, or if its latest layout already has these nodes.
-    pub(crate) fn region_change_request(
+    /// Builds a request for a layout that has the nodes of all regions, or only those of [`HOME`].
+    /// Returns `None` if this node is down, or if the request would not change its latest layout.
+    pub(crate) fn build_region_change_request(
         &self,
         node: usize,
         has_all_regions: bool,

@@ -67,8 +67,8 @@ pub(crate) struct FaultLog {
     /// When a node last learned that it was declared dead, or 0 if none has.
     pub(crate) heard_dead_at: u64,
     /// The nodes whose clocks ever exceeded the allowed skew. If there are any, expiry times are
-    /// checked only after healing. `lww` values are still checked if there is only one, because
-    /// that node detects its wrong clock.
+    /// checked only after healing. With just one such node, `lww` values are still checked, because
+    /// a single node detects that its clock is wrong.
     pub(crate) clocks_jumped: BTreeSet<usize>,
     /// The time after which no response from a node with a wrong clock is still in flight.
     pub(crate) clocks_right_from: u64,
@@ -79,7 +79,8 @@ pub(crate) struct FaultLog {
     /// In `lifecycle`, requests that begin after this time overlap only with planned changes, not
     /// faults.
     pub(crate) calm_from: u64,
-    /// The node that the last region pause spared, and when the paused nodes will have recovered.
+    /// The node that kept running during the last region pause, and the time at which the paused
+    /// nodes have recovered.
     pub(crate) region_pause: Option<(usize, u64)>,
     /// When an outage of one link or of a minority last began or ended.
     pub(crate) cut_changed_at: u64,
@@ -140,9 +141,9 @@ impl MultiNodeLoss {
         self.at < time
     }
 
-    /// Marks the earlier writes that may be lost: all bucket drops, all writes to the affected
-    /// keys, and all writes not guaranteed to be on two primaries, since their fallbacks may have
-    /// been lost too.
+    /// Marks the earlier writes that may be lost: all bucket drops, and all writes to the affected
+    /// keys. Also marks writes that may be on fewer than two primaries, because their fallbacks may
+    /// have been lost too.
     pub(crate) fn waive_lost_writes(&self, history: &mut [Operation]) {
         let before = history.iter_mut().filter(|op| op.start <= self.at);
         for op in before.filter(|op| op.kind.is_write()) {

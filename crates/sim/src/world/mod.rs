@@ -361,8 +361,8 @@ impl World {
                 if self.cluster.running_epoch(node) == Some(epoch) {
                     let host = &mut self.cluster.hosts[node];
                     host.wakes = host.wakes.split_off(&(self.now + 1));
-                    // The node may have moved its deadline since, so wake it only if it is still
-                    // due.
+                    // Wake the node only if its timer is still due, because it may have moved the
+                    // deadline.
                     let wake_at = host.node.as_ref().and_then(Node::wake_at);
                     if wake_at.is_some_and(|at| at.0 <= self.now) {
                         self.handle_input(node, Input::Wake);

@@ -326,8 +326,8 @@ impl Mutator {
         }
     }
 
-    /// Returns the tombstones of only those values that a self-contained record's put replaced
-    /// directly.
+    /// Returns the subset of `sent`'s tombstones that belong to values in its put's context.
+    /// Returns `None` if `sent` is not self-contained, or if the put read the key first.
     fn directly_replaced_tombstones(&self, world: &World, sent: &Record) -> Option<DotSet> {
         if !sent.is_self_contained() {
             return None;
@@ -357,7 +357,7 @@ impl Mutator {
     ) -> Option<Message> {
         match (world.profile.mutant, message) {
             (Some(mutant), Message::Replica(id, header, request)) => {
-                if let Some(reply) = forged_reply(world, mutant, from, to, header, request) {
+                if let Some(reply) = forge_reply(world, mutant, from, to, header, request) {
                     return Some(Message::Reply(*id, reply));
                 }
                 self.mutate_replica_request(world, mutant, to, header, request);
@@ -494,7 +494,8 @@ fn mutate_creation(world: &World, mutant: Mutant, changes: &mut PropertyChanges)
     }
 }
 
-/// Returns all of a node's tombstones for a key, if it stores a sibling beside the value it sends.
+/// Returns all tombstones that node `i` stores for a key. Returns `None` unless the node stores a
+/// sibling in addition to the value in `sent`.
 fn all_tombstones(world: &World, i: usize, key: &[u8], sent: &Record) -> Option<DotSet> {
     let value = sole_value(sent)?;
     let own = stored_record(world, i, key)?;
@@ -503,7 +504,7 @@ fn all_tombstones(world: &World, i: usize, key: &[u8], sent: &Record) -> Option<
 }
 
 /// Returns a forged reply if the mutant makes the replica only pretend to handle this request.
-fn forged_reply(
+fn forge_reply(
     world: &World,
     mutant: Mutant,
     from: usize,
@@ -536,8 +537,8 @@ fn forged_reply(
         (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
             let known = world.cluster.hosts[to].node.as_ref()?.layouts();
             let home = |layout: &Layout| layout.replication(&world.cluster.default_keyspace()).home;
-            // Dropping a relayed merge would also withhold the write from replicas that the write
-            // owner waits for.
+            // Drop only direct merges. Dropping a relayed merge would also withhold the write from
+            // replicas that the write owner waits for.
             let is_awaited = !merge.route.quiet && merge.route.forward_to.is_empty();
             let is_moving = home(&known.current) != home(known.newest());
             (is_awaited && is_moving && world.cluster.is_cross_region(from, to)).then_some(MERGED)
@@ -624,8 +625,9 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
                     (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
                         Missing
                     }
-                    // The checking node's own vote does not cross the network, so it is not
-                    // mutated. After a rollback, only `Unseen` outweighs its `Missing`.
+                    // Forge `Unseen`, the only vote that outweighs the checking node's own
+                    // `Missing` after a rollback. That node's vote does not cross the network, so
+                    // it cannot be mutated.
                     (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unseen,
                     (_, status) => status,
                 };

@@ -22,8 +22,8 @@ fn log_span(now_us: u64) -> tracing::span::EnteredSpan {
     tracing::error_span!("sim", time = ?Duration::from_micros(now_us)).entered()
 }
 
-/// The approximate record size under overload, and thus the extra bytes that a node may read per
-/// request in flight. With faults, one input such as a timeout can resume thousands of requests.
+/// The approximate record size under overload. The read limit per input grows by this much for each
+/// request in flight, because with faults, a single timeout can resume thousands of requests.
 const FLOOD_RECORD_BYTES: u64 = 256;
 /// The free disk space that each node keeps in reserve.
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
@@ -157,7 +157,7 @@ impl World {
         // A server also responds to the requests that it has queued while draining.
         self.admit_all_queued_requests(i);
         self.publish(Observation::Drained(i));
-        // The node stores the sums of its Merkle trees.
+        // Shut the node down cleanly, so that it stores the sums of its Merkle trees.
         drop(self.cluster.hosts[i].node.take().map(Node::into_storage));
         let disk = &self.cluster.hosts[i].disk;
         disk.sync_up_to(disk.pending().last);

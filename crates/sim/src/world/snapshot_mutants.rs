@@ -95,7 +95,7 @@ impl InputHandler<'_> {
             && let ReplicaRequest::Merge(rejected) = request
             && let Some(mut record) = peek_record(self.disk, &merge.row)
         {
-            // No coordinator waits for this reply.
+            // Use an unknown request id, so that no coordinator acts on the reply.
             *id = RequestId(u64::MAX);
             *request = ReplicaRequest::Read(ReadRequest {
                 vnode: rejected.vnode,

@@ -702,8 +702,8 @@ impl Storage for MemoryStorage {
     }
 
     fn advance(&mut self, durable_up_to: DurableWatermark) {
-        // Other engines drop their copies of written batches here. This one keeps none. If the
-        // driver reports more than the disk has written, that is a bug in the driver.
+        // This engine keeps no copies of written batches to drop, so only check that the driver
+        // does not report more than the disk has written.
         let state = self.state();
         assert!(
             durable_up_to.written <= state.durable_up_to.written

@@ -235,7 +235,7 @@ impl PemText {
 
 impl fmt::Debug for PemText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The text may be a private key.
+        // Print only the name, because the text may be a private key.
         f.debug_tuple("PemText").field(&self.name).finish()
     }
 }
@@ -288,7 +288,7 @@ impl Credentials {
         let mut roots = RootCertStore::empty();
         let mut expired = None;
         for authority in &authorities {
-            // An expired CA is not trusted, but the others in the file are.
+            // Skip an expired CA, but keep trusting the other CAs in the file.
             if let Err(CredentialsError::Expired { until, .. }) = check_dates(authority, &ca.name) {
                 expired = Some(until);
                 continue;
@@ -371,8 +371,8 @@ impl Credentials {
 
     /// Returns whether both credentials have the same CAs and the same certificate.
     pub(crate) fn has_same_certificates(&self, other: &Credentials) -> bool {
-        // Trust anchors store no dates, so only `ca_expiry` shows that a CA certificate was
-        // extended.
+        // Also compare `ca_expiry` to detect a renewed CA certificate, because trust anchors store
+        // no dates.
         self.roots.roots == other.roots.roots
             && self.ca_expiry == other.ca_expiry
             && self.pair.cert == other.pair.cert
@@ -394,8 +394,8 @@ fn unusable_pem_error(source: &PemText, reason: impl fmt::Display) -> Credential
     }
 }
 
-/// The time after which none of these CAs validates the chain, whatever the dates of its leaf.
-/// Several CAs validate it if a CA certificate was reissued for the same key.
+/// Returns when the last CA that validates the chain expires, ignoring the leaf certificate's
+/// dates. Several CAs may validate the chain if a CA certificate was reissued for the same key.
 fn ca_expiry(
     authorities: &[CertificateDer<'_>],
     chain: &[CertificateDer<'_>],

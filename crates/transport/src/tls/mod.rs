@@ -103,21 +103,24 @@ pub(crate) struct ClientTlsState {
 )]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
-    // AES-128 costs a quarter less per byte than AES-256 with hardware AES, and is not the weakest
-    // link.
+    // Prefer AES-128. With hardware AES, it costs 25% less per byte than AES-256, and it does not
+    // limit the connection's overall security.
     provider.cipher_suites = vec![
         cipher_suite::TLS13_AES_128_GCM_SHA256,
         cipher_suite::TLS13_AES_256_GCM_SHA384,
         cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
-    // An X25519 handshake takes a fraction of the CPU time that P-384 takes.
+    // Prefer X25519, because its handshake takes far less CPU time than P-384's.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
     Arc::new(provider)
 }
 
 /// Builds the server configuration. Diallers must present a certificate from this CA and for this
 /// cluster.
-pub(crate) fn node_config(credentials: &Credentials, level: Option<u32>) -> quinn::ServerConfig {
+pub(crate) fn build_server_config(
+    credentials: &Credentials,
+    level: Option<u32>,
+) -> quinn::ServerConfig {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
@@ -133,7 +136,7 @@ pub(crate) fn node_config(credentials: &Credentials, level: Option<u32>) -> quin
 }
 
 /// The configuration for one dial.
-pub(crate) fn dial_config(
+pub(crate) fn build_dial_config(
     credentials: &Credentials,
     expected: ExpectedPeer,
     level: Option<u32>,

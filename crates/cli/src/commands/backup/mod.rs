@@ -218,7 +218,8 @@ fn switch_user(user: Uid, group: Gid) -> std::io::Result<()> {
     Ok(nix::unistd::setuid(user)?)
 }
 
-/// Without `setgroups`, the process would keep root's supplementary groups.
+/// Always fails outside Linux, because without `setgroups` the process would keep root's
+/// supplementary groups.
 #[cfg(not(target_os = "linux"))]
 fn switch_user(_user: Uid, _group: Gid) -> std::io::Result<()> {
     Err(std::io::Error::other("switching users requires Linux"))
@@ -403,8 +404,8 @@ async fn load_catalog(repository: &Repository, location: &str) -> Result<BackupC
 }
 
 /// Selects the latest backup that started at or before `at`. If the location holds backups of
-/// several clusters, `cluster` must select one: after a cluster is lost, its replacement may
-/// already have written an empty backup.
+/// several clusters, `cluster` is required. Otherwise, this could select an empty backup written by
+/// the replacement of a lost cluster.
 fn select_backup(
     backups: &BackupCatalog,
     cluster: Option<&str>,

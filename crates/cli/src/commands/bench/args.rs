@@ -204,7 +204,7 @@ impl FromStr for OperationMix {
                 .and_then(|(put, get)| Some((put.parse().ok()?, get.parse().ok()?))),
         };
         match parts {
-            // The sum must fit into 32 bits.
+            // Limit both parts, so that their sum fits into 32 bits.
             Some((put, get)) if (1..=1_000_000).contains(&u32::max(put, get)) => {
                 Ok(OperationMix { put, get })
             }

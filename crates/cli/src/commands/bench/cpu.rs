@@ -48,7 +48,7 @@ fn process_cpu_time(_: i32) -> Option<Duration> {
 /// Parses a process id given to `--pids`.
 pub(super) fn parse_pid(text: &str) -> Result<i32, String> {
     match text.parse() {
-        // The CPU clock API would interpret pid 0 as this process.
+        // Reject pid 0, which the CPU clock API would interpret as this process.
         Ok(pid) if pid > 0 && process_cpu_time(pid).is_some() => Ok(pid),
         _ => Err("no such process".to_owned()),
     }

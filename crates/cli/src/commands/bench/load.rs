@@ -67,7 +67,7 @@ fn spawn_request_scheduler(rate: f64, end: Instant) -> UnboundedReceiver<Instant
     thread::spawn(move || {
         let mut due = Instant::now();
         while due < end && sender.send(due).is_ok() {
-            // The gaps between independent events have an exponential distribution.
+            // Draw the gap from an exponential distribution, which gives Poisson arrivals.
             let gap = -(1.0 - rand::rng().random::<f64>()).ln() / rate;
             due += Duration::from_secs_f64(gap);
             thread::sleep(due.min(end).saturating_duration_since(Instant::now()));

@@ -95,7 +95,8 @@ impl BenchArgs {
         let timeout = self.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let requests = load::run(load, end, async |due| {
             let kind = workload.choose_request_kind();
-            // In an open loop, a request may wait for earlier ones to complete.
+            // Fail the request if its timeout expired while it was queued behind earlier requests.
+            // This can happen in an open loop.
             if due.elapsed() >= timeout {
                 let reason = "request timed out in the client queue and was not sent";
                 return recorder

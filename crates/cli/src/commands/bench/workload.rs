@@ -111,7 +111,7 @@ impl<'a> Workload<'a> {
         let (key, context) = match kind {
             RequestKind::Get => return self.get(self.choose_key()).await.map(drop),
             RequestKind::Put if self.args.overwrite => return self.overwrite().await,
-            // A YCSB update is a blind write.
+            // Send no context, because a YCSB update is a blind write.
             RequestKind::Put if self.args.workload.is_some() => (self.choose_key(), None),
             RequestKind::Put => (
                 format!("put-{:016x}", rand::rng().next_u64()),

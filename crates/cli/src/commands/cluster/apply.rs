@@ -198,8 +198,8 @@ impl ApplyArgs {
     }
 }
 
-/// Drops the buckets that have lost their last region. The layout is applied first, so that a
-/// rejected change loses no data, and no client can create the buckets there again.
+/// Drops the buckets that have lost their last region. Call this after applying the layout, so that
+/// a rejected layout loses no data and no client can recreate the buckets in the removed region.
 async fn drop_buckets(client: &Client, names: &[String]) -> Result<(), Failure> {
     for name in names {
         let request = Request::Bucket(BucketRequest {

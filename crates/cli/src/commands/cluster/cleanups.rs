@@ -8,8 +8,9 @@ use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Layout, NodeId, Partition};
 
 /// Returns a warning for each node that gains vnodes in `next` while a cleanup is running or
-/// imminent on it. Only joining nodes are considered, unless `next` alters a keyspace: an
-/// alteration can return a partition to a majority of its replicas at once.
+/// imminent on it. Normally only joining nodes are checked. If `next` changes a keyspace's
+/// replication, existing nodes are checked too, because a majority of a partition's replicas may
+/// then regain it at once.
 pub(super) fn pending_cleanup_warnings(
     known: &NodeLayoutStatus,
     next: &Layout,

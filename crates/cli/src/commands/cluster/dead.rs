@@ -8,7 +8,9 @@ use quorate_ring::NodeId;
 use serde_json::json;
 
 use super::apply::AcceptedRisks;
-use super::losses::{count_partition_losses, forced_change_warnings, last_region_losses};
+use super::losses::{
+    count_partition_losses, find_buckets_losing_last_region, forced_change_warnings,
+};
 use super::machines::{current_nodes_named, live_nodes};
 use super::outage::apply_layout;
 use super::plan::next_layout;
@@ -95,8 +97,8 @@ impl DeclareDeadArgs {
             };
             let reverted = revert_stranded_keyspaces(&known, &mut apply);
             let next = next_layout(newest, &apply).await.map_err(Failure::new)?;
-            // Check for fewer replicas only if the change does not require `--accept-loss`, which
-            // already covers that risk.
+            // Skip the replica count check if the change requires `--accept-loss`, because that
+            // flag also accepts having fewer replicas.
             if forced_change_warnings(
                 newest,
                 &apply,
@@ -108,10 +110,10 @@ impl DeclareDeadArgs {
                 AcceptedRisks::fewer_replicas(self.accept_fewer_replicas)
                     .check(&fewer_replicas_warnings(&known, &next))?;
             }
-            // With both flags, the node does not reject buckets that lose their last region, and
-            // expects them to be dropped. Reject such buckets here instead.
+            // Reject the change if a bucket would lose its last region. With these two flags, the
+            // node skips this check and expects the caller to drop the bucket.
             if self.override_buckets && self.accept_loss {
-                let leaving = last_region_losses(&client, &known, &next, &apply)
+                let leaving = find_buckets_losing_last_region(&client, &known, &next, &apply)
                     .await?
                     .leaving;
                 if !leaving.is_empty() {

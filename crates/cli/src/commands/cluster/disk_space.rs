@@ -13,7 +13,7 @@ pub(super) fn disk_space_warning(node: &NodePlan, status: &ClusterStatus) -> Opt
         .find(|report| report.name == node.name)?;
     let reserve = reported.disk_reserve_bytes;
     let available = reported.disk_free_bytes.saturating_sub(reserve);
-    // A node that does not know its free space reports 0 for both free space and reserve.
+    // Treat the free space as unknown if the node reports 0 for both free space and reserve.
     let is_known = reserve > 0 || reported.disk_free_bytes > 0;
     (is_known && node.bytes_gained > available).then(|| {
         Warning::for_node(

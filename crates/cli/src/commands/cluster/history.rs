@@ -39,7 +39,7 @@ impl HistoryArgs {
                 .flat_map(|old| &old.nodes);
             let mut changes = describe_changes(before, past, earlier);
             if let Some(before) = before {
-                changes.extend(describe_alterations(before, past, &known.keyspaces));
+                changes.extend(describe_replication_changes(before, past, &known.keyspaces));
             }
             rows.push((past, changes));
             before = Some(past);
@@ -90,7 +90,7 @@ fn format_since(seconds: u64) -> String {
 
 /// Describes the keyspaces whose replication differs between two layouts. A keyspace that no longer
 /// has buckets is identified by its id.
-fn describe_alterations(
+fn describe_replication_changes(
     before: &LayoutHistoryEntry,
     after: &LayoutHistoryEntry,
     keyspaces: &[NamedKeyspace],
@@ -148,8 +148,8 @@ fn describe_changes<'a>(
             Some(_) => {}
         }
     }
-    // A dead node is absent from the previous layout if that layout had already removed it, but the
-    // change was still in progress.
+    // Look up dead nodes in all earlier layouts. The previous layout may not list a node that was
+    // declared dead while its removal was in progress.
     let dead: BTreeMap<NodeId, &str> = earlier
         .filter(|old| after.dead.contains(&old.id))
         .map(|old| (old.id, old.name.as_str()))

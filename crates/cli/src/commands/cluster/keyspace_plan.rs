@@ -86,7 +86,7 @@ impl LayoutTransition<'_> {
         .concat();
         let mut warnings = Vec::new();
         if self.is_altered(&named.keyspace)
-            && let Some(reason) = impossible_quorum(&named.keyspace, self.next, buckets)
+            && let Some(reason) = describe_impossible_quorum(&named.keyspace, self.next, buckets)
         {
             warnings.push(Warning::new(
                 WarningCode::QuorumExceedsReplicas,
@@ -151,10 +151,10 @@ impl KeyspacePlan {
         let (r, w): (Quorum, Quorum) = (bucket.r.parse().ok()?, bucket.w.parse().ok()?);
         let before = &self.before.replicas;
         let after = &self.after.replicas;
-        // `last_region_losses` already warns about a keyspace without replicas.
+        // Skip a keyspace without replicas, because `find_buckets_losing_last_region` reports it.
         let is_lost =
             after.total() > 0 && quorums_overlap(r, w, before) && !quorums_overlap(r, w, after);
-        // `effects_on_clients` already warns about local quorums, once per keyspace.
+        // Skip local quorums, because `effects_on_clients` reports them once per keyspace.
         let is_local = matches!((r, w), (Quorum::Local, Quorum::Local));
         let remedy = if self.after.replicas.regions().len() > 1 {
             Quorum::Majority
@@ -338,8 +338,8 @@ pub(super) fn keyspace_warnings(plans: &[KeyspacePlan]) -> Vec<Warning> {
     warnings
 }
 
-/// The warnings that `apply` rejects unless each is overridden by its own flag: lost quorum overlap
-/// and insufficient disk space, if the change adds replicas.
+/// If the change adds replicas, returns the warnings about lost quorum overlap and insufficient
+/// disk space. `apply` fails on each of these unless its `--accept-*` flag is set.
 pub(super) fn replication_risks(plans: &[KeyspacePlan], disk_warnings: &[Warning]) -> Vec<Warning> {
     let growing: Vec<_> = plans.iter().filter(|plan| plan.adds_replicas).collect();
     if growing.is_empty() {
@@ -367,8 +367,8 @@ fn quorums_overlap(r: Quorum, w: Quorum, counts: &RegionReplicaCounts) -> bool {
 }
 
 /// Describes the first numeric bucket quorum that exceeds the keyspace's replica count in `next`.
-/// Nodes reject such an alteration. The result is a sentence fragment.
-pub(super) fn impossible_quorum(
+/// Nodes reject such a replication change. The result is a sentence fragment.
+pub(super) fn describe_impossible_quorum(
     keyspace: &Keyspace,
     next: &Layout,
     buckets: &[BucketDescription],

@@ -47,7 +47,7 @@ pub(super) struct DataLossReport {
     pub(super) leaving: Vec<String>,
 }
 
-pub(super) async fn last_region_losses(
+pub(super) async fn find_buckets_losing_last_region(
     client: &Client,
     known: &NodeLayoutStatus,
     next: &Layout,

@@ -29,8 +29,9 @@ pub(super) fn nodes_named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a Node
     }
 }
 
-/// Like [`nodes_named`], but the name of a former node never resolves to a machine. A machine can
-/// be named after its first node, and that name must not select the others once the node has left.
+/// Like [`nodes_named`], but never treats the name of a former node as a machine name. A machine
+/// can be named after its first node. Once that node has left, its name must not select the
+/// machine's remaining nodes.
 pub(super) fn current_nodes_named<'a>(
     known: &NodeLayoutStatus,
     nodes: &'a [NodeSpec],

@@ -18,7 +18,9 @@ use super::disk_space::disk_space_warning;
 use super::keyspace_plan::{
     KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
 };
-use super::losses::{count_partition_losses, forced_change_warnings, last_region_losses};
+use super::losses::{
+    count_partition_losses, find_buckets_losing_last_region, forced_change_warnings,
+};
 use super::machines::{describe_changes, probe_joining};
 use super::recovery::is_recovery;
 use super::replica_counts::{ACCEPT_FEWER_REPLICAS, fewer_replicas_warnings};
@@ -166,7 +168,7 @@ pub(super) async fn build_plan(
         .filter_map(|node| disk_space_warning(node, &status))
         .collect();
     warnings.extend(disk_warnings.iter().cloned());
-    let last_regions = last_region_losses(client, &known, &next, &apply).await?;
+    let last_regions = find_buckets_losing_last_region(client, &known, &next, &apply).await?;
     warnings.extend(last_regions.warnings);
     let transition = LayoutTransition {
         known: &known,
@@ -174,7 +176,7 @@ pub(super) async fn build_plan(
         alterations: &apply.alterations,
         status: &status,
     };
-    let keyspaces = keyspace_plans(client, &transition).await?;
+    let keyspaces = build_keyspace_plans(client, &transition).await?;
     // Skip the keyspace checks when recovering from node loss: neither newly created buckets nor
     // replication risks may delay the recovery.
     let checked: &[KeyspacePlan] = if is_recovery { &[] } else { &keyspaces };
@@ -250,13 +252,13 @@ pub(super) async fn build_plan(
     Ok((planned, staged, apply))
 }
 
-async fn keyspace_plans(
+async fn build_keyspace_plans(
     client: &Client,
     transition: &LayoutTransition<'_>,
 ) -> Result<Vec<KeyspacePlan>, Failure> {
     let keyspaces = transition.changed_keyspaces();
-    // Avoid listing buckets needlessly: an operator restricted to some buckets may change the
-    // topology, but may not list buckets.
+    // Do not list buckets if no keyspace changes. An operator whose access is restricted to certain
+    // buckets can change the topology, but lacks permission to list buckets.
     if keyspaces.is_empty() {
         return Ok(Vec::new());
     }

@@ -168,7 +168,8 @@ pub(super) async fn follow(
         match read_progress(client).await {
             Ok(progress) => {
                 failing_since = None;
-                // The responding node may not know the new version yet.
+                // Compare versions, because the responding node may still report on an older
+                // layout.
                 let is_known = progress.version >= version;
                 let is_complete =
                     matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);

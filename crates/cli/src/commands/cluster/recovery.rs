@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use quorate_protocol::ApplyLayoutRequest;
 use quorate_ring::NodeSpec;
 
-/// Returns whether `apply` is a recovery: it removes dead nodes, alters no keyspace, and adds
-/// regions only to replace those lost with the dead nodes.
+/// Returns whether `apply` is a recovery: it removes dead nodes, changes no keyspace's replication,
+/// and adds regions only to replace those lost with the dead nodes.
 pub(super) fn is_recovery(current: &[NodeSpec], apply: &ApplyLayoutRequest) -> bool {
     let before = region_names(current);
     let after = region_names(&apply.nodes);

@@ -20,8 +20,9 @@ pub(super) fn fewer_replicas_warnings(known: &NodeLayoutStatus, next: &Layout) -
             if named.keyspace.is_system_keyspace() {
                 continue;
             }
-            // Use the lower of the current and the newest layout's replica counts: an increase in
-            // progress may be undone, and a reduction in progress was already accepted.
+            // Compare against the lower of the replica counts in the current and the newest layout.
+            // Undoing an unfinished increase needs no warning, and the operator has already
+            // accepted an unfinished reduction.
             let existing = replica_count(&known.live.current, named, region).min(replica_count(
                 known.live.newest(),
                 named,

@@ -86,7 +86,7 @@ impl LeaveArgs {
                 nodes.extend(find_members(&client, name).await?);
             }
             let change = StagedChange::Leave { dead: self.dead };
-            stage(&client, format, same_change_for(nodes, &change)).await
+            stage(&client, format, assign_change_to_nodes(nodes, &change)).await
         })
     }
 }
@@ -138,7 +138,7 @@ impl ReplaceArgs {
             check_can_join(&client, &nodes).await?;
             // Stage the joins first. If staging fails halfway, no node leaves without a
             // replacement.
-            let leaves = same_change_for(old, &StagedChange::Leave { dead: self.dead });
+            let leaves = assign_change_to_nodes(old, &StagedChange::Leave { dead: self.dead });
             let changes = nodes.into_iter().map(join_change).chain(leaves).collect();
             stage(&client, format, changes).await
         })
@@ -170,7 +170,7 @@ impl WeightArgs {
                 zone: None,
                 machine: None,
             };
-            stage(&client, format, same_change_for(nodes, &change)).await
+            stage(&client, format, assign_change_to_nodes(nodes, &change)).await
         })
     }
 }
@@ -296,7 +296,10 @@ async fn staged_names(client: &Client, mut names: Vec<String>) -> Result<Vec<Str
     Ok(expanded)
 }
 
-fn same_change_for(nodes: Vec<NodeSpec>, change: &StagedChange) -> Vec<(String, StagedChange)> {
+fn assign_change_to_nodes(
+    nodes: Vec<NodeSpec>,
+    change: &StagedChange,
+) -> Vec<(String, StagedChange)> {
     let names = nodes.into_iter().map(|node| node.name);
     names.map(|name| (name, change.clone())).collect()
 }
@@ -379,7 +382,7 @@ async fn stage(
     stage_with_override(client, format, changes, false).await
 }
 
-/// Like [`stage`]. With `override_buckets`, bucket quorums do not block a keyspace alteration.
+/// Like [`stage`]. With `override_buckets`, bucket quorums do not block a replication change.
 pub(crate) async fn stage_with_override(
     client: &Client,
     format: Format,

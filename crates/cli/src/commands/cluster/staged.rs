@@ -2,8 +2,8 @@
 //! every operator sees the same ones.
 //!
 //! Each node and each keyspace has its own key, so operators who stage unrelated changes do not
-//! conflict. A later change with the same key replaces the earlier one, or is merged with it if
-//! both change settings. Staged changes have no effect until they are applied.
+//! conflict. A later change with the same key replaces the earlier one, except that two changes to
+//! settings are merged. Staged changes have no effect until they are applied.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use quorate_report::{STAGED_KEYSPACE_PREFIX, STAGED_PREFIX, StagedChange, apply_
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
-use super::keyspace_plan::impossible_quorum;
+use super::keyspace_plan::describe_impossible_quorum;
 use super::machines::current_nodes_named;
 use super::outage::staging_failure;
 use super::plan::next_layout;
@@ -158,7 +158,7 @@ impl StagedChanges {
         Ok(staged)
     }
 
-    /// Fails if an alteration is staged for a keyspace that no longer has buckets.
+    /// Fails if a replication change is staged for a keyspace that no longer has buckets.
     pub(super) fn check_keyspaces_exist(&self, keyspaces: &[NamedKeyspace]) -> Result<(), Failure> {
         for (name, change) in &self.changes {
             if let StagedChange::Alter(alteration) = change
@@ -248,7 +248,7 @@ impl StagedChanges {
         for (_, change) in &merged {
             if !override_buckets && let StagedChange::Alter(alteration) = change {
                 let buckets = all_buckets(client).await?;
-                if let Some(reason) = impossible_quorum(&alteration.set, &next, &buckets) {
+                if let Some(reason) = describe_impossible_quorum(&alteration.set, &next, &buckets) {
                     return Err(Failure::new(format!(
                         "{reason} (nothing was staged); lower the quorum first, or use \
                          --override-buckets"

@@ -1,6 +1,6 @@
 //! Reverts a keyspace move whose target regions have permanently failed.
 //!
-//! The operator often cannot stage that alteration, because staging needs a majority of the nodes.
+//! The operator often cannot stage the revert, because staging needs a majority of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +10,9 @@ use quorate_ring::{NodeSpec, Replication, ReplicationChange};
 
 use crate::commands::keyspace::description::regions_text;
 
-/// If `apply` declares nodes dead and leaves a keyspace without nodes, adds an alteration back to
-/// the latest live replication settings that still have nodes. Returns a warning for each such
-/// keyspace. Skips keyspaces that `apply` already alters.
+/// Finds the keyspaces that have no nodes left once `apply` removes the dead nodes. Reverts each to
+/// its latest live replication settings that still have nodes, and returns a warning for it. Skips
+/// keyspaces whose replication `apply` changes explicitly.
 pub(super) fn revert_stranded_keyspaces(
     known: &NodeLayoutStatus,
     apply: &mut ApplyLayoutRequest,
@@ -40,7 +40,7 @@ pub(super) fn revert_stranded_keyspaces(
         else {
             continue;
         };
-        let to = fit_to_nodes(earlier, present.n, &apply.nodes);
+        let to = fit_replication_to_nodes(earlier, present.n, &apply.nodes);
         warnings.push(Warning::new(
             WarningCode::ReplicationReverted,
             format!(
@@ -57,9 +57,13 @@ pub(super) fn revert_stranded_keyspaces(
     warnings
 }
 
-/// Adjusts earlier replication settings so that they form a valid alteration for these nodes. An
-/// alteration cannot add a region without nodes, or raise `n` above a region's machine count.
-fn fit_to_nodes(earlier: Replication, present_n: u8, nodes: &[NodeSpec]) -> Replication {
+/// Adjusts earlier replication settings so that they are valid for these nodes. A replication
+/// change cannot add a region without nodes, or raise `n` above a region's machine count.
+fn fit_replication_to_nodes(
+    earlier: Replication,
+    present_n: u8,
+    nodes: &[NodeSpec],
+) -> Replication {
     let mut machines: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| earlier.covers(&node.region)) {
         let in_region = machines.entry(node.region.as_str()).or_default();
@@ -91,7 +95,7 @@ mod tests {
                 home: None,
                 ..replication_with(n, &["eu"], "eu")
             };
-            let fitted = fit_to_nodes(earlier.clone(), present_n, &nodes(&["eu"]));
+            let fitted = fit_replication_to_nodes(earlier.clone(), present_n, &nodes(&["eu"]));
             assert_eq!(fitted, expected);
         }
     }

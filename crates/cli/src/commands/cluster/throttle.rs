@@ -62,8 +62,8 @@ fn set_throttle(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Re
             if known == throttle {
                 return Ok(known);
             }
-            // Another throttle setting outranks this command's, because the accepting node had not
-            // seen it yet. Resubmit the setting, so that it becomes the newest.
+            // Resubmit the setting if another one takes precedence over it. This happens if the
+            // node that accepted this command was unaware of the other setting.
             if known > throttle {
                 throttle = client
                     .set_bootstrap_throttle(bytes)

@@ -128,7 +128,8 @@ impl RedisImportArgs {
             for (number, database) in unsupported {
                 report.skip_database(number, database.keys)?;
             }
-            // The receiver closes only after an error, which is reported instead.
+            // A failed send needs no error message: the receiver closes only after an error of its
+            // own, and that error is reported.
             let (sender, batches) = mpsc::channel(1);
             let send = move |batch| sender.blocking_send(batch).map_err(|_| Failure::Reported);
             let to_prune = if self.delete { target.clone() } else { None };

@@ -192,8 +192,8 @@ impl Reader<'_> {
         let mut fitting = Vec::new();
         let mut counted = Vec::new();
         for (mut key, response) in keys.into_iter().zip(responses) {
-            // An error reply means that the key's type has changed. The later read of the value
-            // then fails too.
+            // Ignore an error reply, which means that the key's type has changed. Reading the value
+            // will fail later for the same reason.
             let length = integer_reply(&response).unwrap_or(0);
             let checked = match key.type_reader.name {
                 "string" => check_size("bytes", length, self.value_bytes_max),
@@ -268,7 +268,7 @@ impl Reader<'_> {
                     match reply_elements(content).and_then(key.type_reader.build) {
                         Some(value) => {
                             let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
-                            self.import_action(key, value, expires_ms, checks_fields)?
+                            self.choose_import_action(key, value, expires_ms, checks_fields)?
                         }
                         None => ImportAction::Skip("key type changed during the read".to_owned()),
                     }
@@ -282,7 +282,7 @@ impl Reader<'_> {
 
     /// Decides whether to store or skip a value. Checks its exact size, which may have grown since
     /// the estimate.
-    fn import_action(
+    fn choose_import_action(
         &mut self,
         key: &SourceKey,
         value: RedisValue,

@@ -176,7 +176,8 @@ impl RedisSource {
         let mut databases = BTreeMap::new();
         for (name, text) in info.lines().filter_map(|line| line.split_once(':')) {
             if let Some(number) = name.strip_prefix("db").and_then(|n| n.parse().ok()) {
-                // Redis and Valkey name the count of hashes with field TTLs differently.
+                // Check both `INFO` field names: Redis and Valkey use different ones for the number
+                // of hashes with field TTLs.
                 let hashes =
                     info_field(text, "subexpiry") + info_field(text, "keys_with_volatile_items");
                 let database = SourceDatabaseStats {

@@ -121,7 +121,8 @@ impl AlterArgs {
         let client = self.cluster.connect().await?;
         let (known, buckets) = read_layouts_and_buckets(&client).await?;
         let named = find_keyspace(&self.name, &known.keyspaces, &buckets)?;
-        // Referring to a keyspace by name or by id must produce the same staged change.
+        // Stage the change under the keyspace's name unless that name is ambiguous, so that
+        // selecting the keyspace by name or by id produces the same staged change.
         let is_ambiguous = find_keyspace(&named.name, &known.keyspaces, &buckets).is_err();
         let name = if is_ambiguous {
             &self.name
@@ -204,9 +205,9 @@ fn print_keyspace_list(keyspaces: &[KeyspaceDescription], format: Format) -> Res
             keyspace.name.clone(),
             keyspace.n_text(),
             regions_text(keyspace.replication.regions.as_deref()),
-            or_dash(keyspace.replication.home.clone().unwrap_or_default()),
+            dash_if_empty(keyspace.replication.home.clone().unwrap_or_default()),
             keyspace.consistency.to_string(),
-            or_dash(keyspace.buckets.join(",")),
+            dash_if_empty(keyspace.buckets.join(",")),
         ]);
     }
     output::lines(&table.trim_fmt())
@@ -240,12 +241,12 @@ fn print_keyspace(keyspace: &KeyspaceDescription, format: Format) -> Result<(), 
         ("quorum", keyspace.replicas.quorum_text()),
         ("buckets", keyspace.buckets.join(", ")),
     ] {
-        table.add_row([name.to_owned(), or_dash(text)]);
+        table.add_row([name.to_owned(), dash_if_empty(text)]);
     }
     output::lines(&table.trim_fmt())
 }
 
-fn or_dash(text: String) -> String {
+fn dash_if_empty(text: String) -> String {
     if text.is_empty() {
         "-".to_owned()
     } else {

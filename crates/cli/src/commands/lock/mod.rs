@@ -119,7 +119,8 @@ impl LockArgs {
         let child = supervisor::spawn(&self.words, lock.fencing_token())
             .map_err(|error| Failure::io("start the supervisor process", &error))?;
         let pid = Pid::from_child(&child);
-        // Installing this handler before the spawn would undo `nohup` for the command.
+        // Handle SIGHUP only after the spawn. Otherwise, the command would lose the effect of
+        // `nohup`.
         signals.listen(&[Signal::HUP])?;
         let mut exit = tokio::task::spawn_blocking(move || supervisor::join(child));
         loop {

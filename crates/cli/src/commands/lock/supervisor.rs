@@ -31,13 +31,13 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts a supervisor that runs the command `words`.
 pub(super) fn spawn(words: &[OsString], token: u64) -> io::Result<Child> {
-    // This process inherits the command if the supervisor is killed.
+    // Become a subreaper, so that this process inherits the command if the supervisor is killed.
     become_subreaper()?;
     let mut command = if IS_LINUX {
         if fs::read_link("/proc/self")?.as_os_str() != &*process::id().to_string() {
             return Err(io::Error::other("/proc belongs to another PID namespace"));
         }
-        // This path also works after an upgrade has replaced the binary.
+        // Use `/proc/self/exe`, which works even after an upgrade has replaced the binary.
         Command::new("/proc/self/exe")
     } else {
         Command::new(env::current_exe()?)
@@ -47,8 +47,8 @@ pub(super) fn spawn(words: &[OsString], token: u64) -> io::Result<Child> {
         .arg(process::id().to_string())
         .args(words);
     command.env(TOKEN_VARIABLE, token.to_string());
-    // A background process group that reads from the terminal is suspended, and would keep holding
-    // the lock.
+    // Detach stdin from the terminal. Otherwise, a read would suspend the command's background
+    // process group while it holds the lock.
     if io::stdin().is_terminal() {
         command.stdin(Stdio::null());
     }
@@ -65,8 +65,8 @@ pub(crate) fn run_if_supervisor() -> Option<Result<(), Failure>> {
     let program = arguments.next()?;
     Some(runtime::block_on(async {
         let result = run_command(parent, &program, arguments).await;
-        // Outside Linux, killing the process group would also kill the supervisor and lose the exit
-        // code, so the parent does it unless it has died.
+        // Outside Linux, leave the cleanup to the parent while it is alive. Killing the process
+        // group from here would also kill the supervisor and lose the exit code.
         if IS_LINUX || getppid() != Some(parent) {
             kill_and_reap(getpid());
         }
@@ -78,13 +78,14 @@ pub(crate) fn run_if_supervisor() -> Option<Result<(), Failure>> {
 async fn run_command(parent: Pid, program: &OsStr, arguments: env::ArgsOs) -> Result<(), Failure> {
     let to_failure = |error: io::Error| Failure::io(format!("run {}", program.display()), &error);
     become_subreaper().map_err(to_failure)?;
-    // The supervisor must survive signals sent to its process group.
+    // Install handlers, so that the supervisor survives signals sent to its process group.
     let mut signals = Signals::default();
     signals.listen(&[Signal::CHILD, Signal::INT, Signal::QUIT, Signal::TERM])?;
     signals.listen(&[Signal::USR1, Signal::USR2, Signal::TSTP, Signal::TTIN])?;
     let child = Command::new(program).args(arguments).spawn();
     let command = Pid::from_child(&child.map_err(to_failure)?);
-    // Installing these handlers before the spawn would undo `nohup` for the command.
+    // Handle these signals only after the spawn. Otherwise, the command would lose the effect of
+    // `nohup`.
     signals.listen(&[Signal::HUP, Signal::TTOU])?;
     while getppid() == Some(parent) {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
@@ -109,7 +110,7 @@ pub(super) fn signal_command(supervisor: Pid, signal: Signal) {
         }
         for process in &processes {
             if !signals_group || process.group != supervisor {
-                // This fails if the process has exited, or belongs to another user.
+                // Ignore errors: the process may have exited, or may belong to another user.
                 let _ = kill_process(process.pid, signal);
             }
         }
@@ -133,7 +134,7 @@ fn kill_and_reap(group: Pid) {
         }
         return;
     }
-    // A scan can miss a concurrent fork. Only ECHILD proves that no descendant remains.
+    // Repeat until waiting fails with ECHILD, because a scan can miss a concurrent fork.
     let mut has_warned = false;
     loop {
         match wait(WaitOptions::NOHANG) {

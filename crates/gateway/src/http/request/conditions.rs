@@ -46,9 +46,9 @@ pub(crate) fn from_batch_fields(
     resolve_context_etag(condition, context)
 }
 
-/// Resolves an `If-Match` tag that is a causal context, as for counters, sets and maps, into the
-/// condition that the value is unchanged since that context. The tag may instead be a dot reported
-/// by a failed write; only dots contain colons. Returns the write's condition and context.
+/// Returns a write's condition and causal context. The entity tag of a counter, set or map is a
+/// causal context, so `If-Match` with such a tag requires that the value is unchanged since that
+/// context. A tag that contains a colon is not a context, but a dot reported by a failed write.
 pub(crate) fn resolve_context_etag(
     condition: Option<Condition>,
     context: Option<Bytes>,

@@ -78,7 +78,7 @@ pub(crate) fn decode_context_field(text: &str) -> Result<Bytes, Problem> {
 
 /// Decodes a causal context. `source` names the header or field, for error messages.
 pub(crate) fn decode_context(source: &str, text: &[u8]) -> Result<Bytes, Problem> {
-    // An empty string usually comes from an unset variable in the client.
+    // Reject an empty context, which usually comes from an unset variable in the client.
     if text.is_empty() {
         return Err(Problem::new(
             ProblemKind::BadContext,

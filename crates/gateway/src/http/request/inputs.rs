@@ -58,7 +58,8 @@ impl Header {
             "last-event-id" => Header::LastEventId,
             "content-encoding" => Header::ContentEncoding,
             "idempotency-key" | "x-idempotency-key" => Header::IdempotencyKey,
-            // Many libraries send a content type even without a body.
+            // Accept `Content-Type` on every route, because many libraries send it even without a
+            // body.
             "authorization" | "content-type" | "quorate-request-id" => Header::Common,
             "content-range" => Header::Unknown,
             name if name.starts_with(META_PREFIX) => Header::Meta,
@@ -197,10 +198,10 @@ impl InputSpec {
         match header {
             Header::Common => true,
             Header::ContentEncoding => self.has_body,
-            // Caches add this header automatically. Responses have no modification date, so they
-            // always count as modified.
+            // Accept this header on reads, because caches add it automatically. Responses have no
+            // modification date, so they always count as modified.
             Header::IfModifiedSince => method.is_safe(),
-            // Reads are always safe to retry.
+            // Accept this header on reads, because they are always safe to retry.
             Header::IdempotencyKey => method.is_safe(),
             _ => self.headers.contains(&header),
         }

@@ -99,7 +99,7 @@ pub(crate) fn random_u64() -> u64 {
 mod tests {
     use super::*;
 
-    fn resulting_id(id: &'static [u8]) -> HeaderValue {
+    fn assign_request_id(id: &'static [u8]) -> HeaderValue {
         let mut headers = HeaderMap::new();
         headers.insert(REQUEST_ID, HeaderValue::from_bytes(id).unwrap());
         id_and_trace(&headers).0
@@ -107,16 +107,16 @@ mod tests {
 
     #[test]
     fn a_valid_request_id_is_kept() {
-        assert_eq!(resulting_id(b"job-7.retry_2"), "job-7.retry_2");
+        assert_eq!(assign_request_id(b"job-7.retry_2"), "job-7.retry_2");
     }
 
     #[test]
     fn an_invalid_request_id_is_replaced() {
-        assert_ne!(resulting_id(b"two words"), "two words");
-        assert_ne!(resulting_id(b""), "");
-        assert_ne!(resulting_id("ü".as_bytes()).as_bytes(), "ü".as_bytes());
+        assert_ne!(assign_request_id(b"two words"), "two words");
+        assert_ne!(assign_request_id(b""), "");
+        assert_ne!(assign_request_id("ü".as_bytes()).as_bytes(), "ü".as_bytes());
         let long: &'static [u8] = &[b'a'; 65];
-        assert_ne!(resulting_id(long).as_bytes(), long);
+        assert_ne!(assign_request_id(long).as_bytes(), long);
     }
 
     #[test]

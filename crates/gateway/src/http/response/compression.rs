@@ -160,8 +160,8 @@ fn should_compress(response: &HttpResponse) -> bool {
         && response.headers().get(CONTENT_TYPE) != Some(&EVENT_STREAM)
 }
 
-/// Whether the content type is text. Images, archives and the like are compressed already, and
-/// nothing is known about values without a content type.
+/// Whether the content type is text, which is worth compressing. Images and archives are already
+/// compressed, and a value without a content type has an unknown format.
 fn is_text(headers: &HeaderMap) -> bool {
     let content_type = headers
         .get(CONTENT_TYPE)

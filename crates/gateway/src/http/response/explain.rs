@@ -105,7 +105,7 @@ fn truncate_lists(explanation: &Explanation, list_length: usize) -> Explanation 
 
 /// Converts the explanation for embedding in a JSON document.
 pub(crate) fn to_json(explanation: &Explanation) -> serde_json::Value {
-    // Strings, numbers and lists always serialise.
+    // Serialisation cannot fail: the explanation has only strings, numbers and lists.
     serde_json::to_value(explanation).unwrap_or_default()
 }
 

@@ -6,7 +6,8 @@
 /// Converts OpenMetrics text to Prometheus text, version 0.0.4.
 pub(crate) fn to_prometheus(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
-    // The help line comes before the type line, but the metric's name depends on the type.
+    // Hold back each `HELP` line until the following `TYPE` line, because the metric's Prometheus
+    // name depends on its type.
     let mut help = None;
     for line in open_metrics.lines() {
         let mut words = line.splitn(4, ' ');

@@ -98,7 +98,10 @@ pub(crate) fn respond(
         }
         KeyResponse::Found(KeyContent::Values { siblings, context }) => {
             match <[_; 1]>::try_from(siblings) {
-                Ok([only]) => (single_value_response(operation, parts, only)?, context),
+                Ok([only]) => (
+                    build_single_value_response(operation, parts, only)?,
+                    context,
+                ),
                 Err(siblings) => {
                     if operation == Operation::Get {
                         selection::check_siblings(&parts.headers)?;
@@ -106,13 +109,13 @@ pub(crate) fn respond(
                     let count = siblings.len();
                     let format = accept::preferred_sibling_format(&parts.headers);
                     let document = SegmentedBody::new(format, siblings, &context, explanation);
-                    (siblings_response(status, count, document), context)
+                    (build_siblings_response(status, count, document), context)
                 }
             }
         }
     };
-    // Among writes, only a put returns a context, because only a put stores a value. Base64url
-    // is always a valid header value.
+    // Add the causal context header. Among writes, only a put has a context, because only a put
+    // stores a value. The context is in base64url, which is always a valid header value.
     if !context.is_empty()
         && let Ok(value) = HeaderValue::from_str(&encode_context(&context))
     {
@@ -147,7 +150,7 @@ pub(crate) fn ok(content_type: HeaderValue, body: impl Into<Body>) -> HttpRespon
 
 /// Builds a `200 OK` response with a JSON body.
 pub(crate) fn ok_json(document: &impl Serialize) -> HttpResponse {
-    // Strings, numbers and lists always serialise.
+    // Serialisation cannot fail: the documents have only strings, numbers and lists.
     ok(JSON, serde_json::to_vec(document).unwrap_or_default())
 }
 
@@ -158,7 +161,7 @@ pub(crate) fn empty(status: StatusCode) -> HttpResponse {
 }
 
 /// Builds the response for a single value, applying a get's conditions and range.
-fn single_value_response(
+fn build_single_value_response(
     operation: Operation,
     parts: &Parts,
     found: LiveValue,
@@ -172,12 +175,12 @@ fn single_value_response(
     };
     let mut response = match &selection {
         ContentSelection::NotModified(_) => empty(StatusCode::NOT_MODIFIED),
-        ContentSelection::Whole => value_response(value, value.data.clone()),
+        ContentSelection::Whole => build_value_response(value, value.data.clone()),
         ContentSelection::Partial(range) => {
             // Copy the range, because a slice would keep the whole value in memory until the client
             // has read the response.
             let part = Bytes::copy_from_slice(&value.data[range.clone()]);
-            let mut response = value_response(value, part);
+            let mut response = build_value_response(value, part);
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             let range = format!("{}-{}", range.start, range.end - 1);
             insert_content_range(&mut response, &range, size);
@@ -217,7 +220,7 @@ fn single_value_response(
 }
 
 /// Builds a response with the metadata of `value` as headers, and `data` as the body.
-fn value_response(value: &Value, data: Bytes) -> HttpResponse {
+fn build_value_response(value: &Value, data: Bytes) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     let headers = response.headers_mut();
     insert_metadata(value, headers);
@@ -233,7 +236,11 @@ fn insert_content_range(response: &mut HttpResponse, range: &str, size: usize) {
     }
 }
 
-fn siblings_response(status: StatusCode, count: usize, document: SegmentedBody) -> HttpResponse {
+fn build_siblings_response(
+    status: StatusCode,
+    count: usize,
+    document: SegmentedBody,
+) -> HttpResponse {
     let mut response = empty(status);
     let headers = response.headers_mut();
     headers.insert(SIBLINGS, count.into());

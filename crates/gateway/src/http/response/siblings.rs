@@ -216,8 +216,9 @@ fn multipart_body(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
         }
         insert_expires(&mut headers, sibling.expires_ms);
         for (name, value) in &headers {
-            // All header values were built from text above. `HeaderValue` rejects characters that
-            // could end the line. Its `to_str` accepts only ASCII, but metadata may be any UTF-8.
+            // Decode the header value as UTF-8, because metadata may be any UTF-8 and `to_str`
+            // accepts only ASCII. The value cannot inject a header, because `HeaderValue` rejects
+            // line breaks.
             if let Ok(value) = std::str::from_utf8(value.as_bytes()) {
                 framing.push_str(&format!("{name}: {value}\r\n"));
             }

@@ -77,7 +77,7 @@ pub(crate) async fn put(
     mut body: Body,
 ) -> Result<HttpResponse, Problem> {
     let bucket = decode_bucket_name(name)?;
-    let to_action = action_for_condition(&parts.headers)?;
+    let to_action = select_bucket_action(&parts.headers)?;
     let skip_unreachable_regions = skips_unreachable_regions(parts)?;
     let limits = Limits {
         value_bytes_max: DOCUMENT_BYTES_MAX,
@@ -147,10 +147,10 @@ async fn send_request(
         ..Header::default()
     };
     match backend.call(header, request).await {
-        Response::Bucket(bucket) => Ok(json_response(&BucketDocument::from(&*bucket))),
+        Response::Bucket(bucket) => Ok(build_json_response(&BucketDocument::from(&*bucket))),
         Response::Buckets(buckets) => {
             let all: Vec<BucketDocument<'_>> = buckets.iter().map(BucketDocument::from).collect();
-            Ok(json_response(&json!({ "buckets": all })))
+            Ok(build_json_response(&json!({ "buckets": all })))
         }
         Response::Rejected(rejection) => Err(rejection.into()),
         Response::QuorumTimeout(timeout) => Err(timeout.into()),
@@ -164,9 +164,9 @@ async fn send_request(
     }
 }
 
-/// Selects the bucket action from the conditional headers: create only for `If-None-Match: *`,
-/// update only for `If-Match: *`, and either without a condition.
-fn action_for_condition(
+/// Selects the bucket action from the conditional headers. `If-None-Match: *` only creates the
+/// bucket, and `If-Match: *` only updates it. A request without a condition creates or updates it.
+fn select_bucket_action(
     headers: &HeaderMap,
 ) -> Result<fn(PropertyChanges) -> BucketAction, Problem> {
     match conditions::from_headers(headers) {
@@ -212,8 +212,8 @@ fn parse_property_changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
     Ok(changes)
 }
 
-fn json_response(document: &impl Serialize) -> HttpResponse {
-    // Strings and numbers always serialise.
+fn build_json_response(document: &impl Serialize) -> HttpResponse {
+    // Serialisation cannot fail: the document has only strings and numbers.
     let mut bytes = serde_json::to_vec(document).unwrap_or_default();
     bytes.push(b'\n');
     ok(JSON, bytes)

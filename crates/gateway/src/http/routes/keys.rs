@@ -104,8 +104,9 @@ pub(crate) async fn handle_key_request(
                 KeyContent::Crdt(crdt) => Some(crdt.kind),
                 KeyContent::Values { .. } => None,
             };
-            // `check_touch` has already checked a get with `touch`, so such a get fails here only
-            // if it raced with the creation of its bucket.
+            // Check that the route matches the bucket kind. For a get with `touch`, `check_touch`
+            // did this before the TTL was updated, so the check fails here only if the bucket was
+            // created concurrently.
             check_route_matches_kind(path, crdt).map_err(|problem| match expiry {
                 Some(_) => problem.prefix_detail("TTL updated, but the read failed"),
                 None => problem,
@@ -138,7 +139,7 @@ async fn check_touch(
     let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });
     match gateway.backend.call(header, show).await {
-        // A bucket that was never used has no values, and no kind yet.
+        // Check the kind only if the bucket exists. A bucket that was never used has no kind.
         Response::Bucket(info) if info.has_fixed_kind() || info.version > 0 => {
             let kind = info.kind.parse().ok();
             check_route_matches_kind(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))

@@ -275,7 +275,8 @@ async fn respond_with_stream(
                     }
                 }
             };
-            // A page may be empty without being the last one, but a chunk must not be empty.
+            // Skip empty pages, because a response chunk must not be empty. An empty page does not
+            // mean that the listing has ended.
             while listing.keys.is_empty() && request.remaining > 0 {
                 match request.next_page_with_retries(&backend).await {
                     Ok(next) => listing = next,
@@ -286,9 +287,9 @@ async fn respond_with_stream(
                 return None;
             }
             let lines = if request.list.values {
-                render_items(listing).map(item_lines)
+                render_items(listing).map(encode_item_lines)
             } else {
-                Ok(key_lines(&listing.keys))
+                Ok(encode_key_lines(&listing.keys))
             };
             Some((lines, Some(StreamState::More(backend, request))))
         },
@@ -313,7 +314,7 @@ async fn respond_with_stream(
 /// Ends a stream by sending an error line and then aborting the response.
 fn abort_stream(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes>> + use<> {
     tracing::warn!("listing aborted");
-    stream::iter([Ok(error_line(problem))]).chain(stream::once(async {
+    stream::iter([Ok(encode_error_line(problem))]).chain(stream::once(async {
         // Yield so that the server sends the error line before the response is aborted.
         tokio::task::yield_now().await;
         Err(io::Error::other(
@@ -322,7 +323,7 @@ fn abort_stream(problem: &Problem) -> impl futures_util::Stream<Item = io::Resul
     }))
 }
 
-fn key_lines(keys: &[String]) -> Bytes {
+fn encode_key_lines(keys: &[String]) -> Bytes {
     #[derive(Serialize)]
     struct JsonLine<'a> {
         key: &'a str,
@@ -335,7 +336,7 @@ fn key_lines(keys: &[String]) -> Bytes {
     lines.into()
 }
 
-fn item_lines(items: Vec<SegmentedBody>) -> Bytes {
+fn encode_item_lines(items: Vec<SegmentedBody>) -> Bytes {
     let mut lines = Vec::new();
     for item in items {
         item.into_bytes().for_each(|bytes| lines.extend(bytes));
@@ -344,7 +345,7 @@ fn item_lines(items: Vec<SegmentedBody>) -> Bytes {
     lines.into()
 }
 
-fn error_line(problem: &Problem) -> Bytes {
+fn encode_error_line(problem: &Problem) -> Bytes {
     #[derive(Serialize)]
     struct JsonLine<'a> {
         error: &'a Problem,

@@ -31,13 +31,13 @@ pub(crate) async fn handle_lock_request(
         let detail = "missing parameter 'id'; use a new random id per acquisition.";
         return Err(Problem::new(ProblemKind::BadParameter, detail).with_member("parameter", "id"));
     };
-    let action = Action::Lock(lock_operation(operation, id, &params)?);
+    let action = Action::Lock(build_lock_operation(operation, id, &params)?);
     let request = Request::Write(Write::one(KeyWrite::new(&bucket, &key, action)));
     let (mut response, _) = gateway
         .send_request(parts, &params, request.clone())
         .await?;
-    // The client measures its lease from before it sent this request, so the gateway waits only
-    // once, for at most a third of the lease.
+    // If the lock is busy, wait once, for at most a third of the lease. A longer wait would use up
+    // the lease, which the client measures from before it sent this request.
     if let Response::Lock(LockOutcome::Busy(busy)) = &response
         && params.wait_ms > 0
     {
@@ -48,8 +48,9 @@ pub(crate) async fn handle_lock_request(
             result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
             Some(()) = ShutdownSignal::wait(parts.extensions.get().cloned()) => false,
         };
-        // A client that waits for exactly its heartbeat interval is polling in a loop, and will
-        // retry by itself. Skipping this retry halves the requests of an idle waiter.
+        // Retry the request, unless the queue has not advanced and the client's wait equals its
+        // heartbeat interval. Such a client polls in a loop and retries by itself, so skipping the
+        // retry halves its requests.
         if has_advanced || busy.retry_after_ms != params.wait_ms {
             response = gateway.send_request(parts, &params, request).await?.0;
         }
@@ -57,7 +58,7 @@ pub(crate) async fn handle_lock_request(
     respond(operation, &key, response)
 }
 
-fn lock_operation(
+fn build_lock_operation(
     operation: Operation,
     id: &str,
     params: &Params,

@@ -104,6 +104,6 @@ async fn repair(
 }
 
 fn to_json(line: &RepairedPartition) -> String {
-    // Strings, numbers and lists always serialise.
+    // Serialisation cannot fail: the result has only strings, numbers and lists.
     serde_json::to_string(line).unwrap_or_default()
 }

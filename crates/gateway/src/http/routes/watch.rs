@@ -88,8 +88,8 @@ pub(crate) async fn watch_prefix(
     respond(gateway, parts, bucket, Target::Prefix(prefix)).await
 }
 
-/// Parses the `prefix` parameter. A watch accepts only the `known` parameters, even though its path
-/// accepts others without a watch.
+/// Parses the `prefix` parameter of a watch. Rejects any parameter that is not in `known`, even if
+/// a plain get or listing of the same path accepts it.
 fn parse_prefix(parts: &Parts, known: &[&'static str]) -> Result<String, Problem> {
     let prefix = params::parse_single(parts.uri.query(), known)
         .map_err(|problem| problem.prefix_detail("invalid watch request (text/event-stream)"))?;
@@ -164,7 +164,7 @@ fn not_ready_problem(reason: String) -> Problem {
 }
 
 /// Builds an event id from the most recently changed keys and their session tokens.
-fn event_id(watcher: &Watcher) -> String {
+fn build_event_id(watcher: &Watcher) -> String {
     let mut parts = Vec::new();
     let mut length = 0;
     for (key, session) in watcher.sessions().take(ID_SESSIONS_MAX) {
@@ -320,7 +320,7 @@ impl EventStream {
             }
             text.extend(b"\n\n");
         }
-        text.extend(format!("\nid: {}\n\n", self.watch.inspect(event_id)?).bytes());
+        text.extend(format!("\nid: {}\n\n", self.watch.inspect(build_event_id)?).bytes());
         pieces.push(text.into_boxed_slice().into());
         Ok(pieces)
     }

@@ -150,8 +150,8 @@ impl Connection {
                 prevent_unsafe_retry(&mut replies, !is_large && inbox.is_drained());
                 let chunks = ReplyWriter::new(replies, self.session.version, false);
                 let sent = inbox.send(&mut writer, chunks).await?;
-                // The commands' reservation also covered their small replies, so it is only
-                // released now.
+                // Release the commands' memory only now that the replies are sent, because the same
+                // reservation covered their small replies.
                 inbox.taken_bytes = self.multi.as_ref().map_or(0, MultiQueue::bytes)
                     + self.session.caller.watch.as_deref().map_or(0, Watch::bytes);
                 inbox.reserve_memory();
@@ -268,7 +268,8 @@ impl Connection {
                 if !argv[0].eq_ignore_ascii_case(b"ping") {
                     return self.reject_over_limit(pipeline).await;
                 }
-                // A health probe needs no connection slot, but the next command does.
+                // Serve the `PING` without a connection slot, because it may be a health probe. End
+                // the pipeline after it, so that the next command must claim a slot.
                 pipeline.is_full = true;
             }
             let caller = &self.session.caller;
@@ -334,7 +335,8 @@ impl Connection {
                 .as_ref()
                 .is_ok_and(|command| is_allowed_before_auth(command))
         {
-            // Load balancers send `PING` without a token, and must still see the node's readiness.
+            // If the node is not ready, report that to `PING` instead of the authentication error,
+            // because load balancers send `PING` without a token.
             let not_ready = (name == "ping").then(|| self.session.check_ready().err());
             if name != "ping" {
                 self.session.log_missing_token();
@@ -344,7 +346,8 @@ impl Connection {
             return pipeline.reply(Some(name), Reply::Error(error)).await;
         }
         if name == "unknown" {
-            // The client's error quotes the arguments, which must not be logged.
+            // Log only the command name. The error sent to the client also quotes the arguments,
+            // which must not be logged.
             let reason = format!(
                 "unknown command '{}'",
                 argument_excerpt(&argv[0]).escape_debug()
@@ -447,8 +450,8 @@ impl Connection {
                 let mut budget = Budget::for_values(self.frontend.context.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
-                // One unit of the command's work budget costs about as much time as processing a
-                // byte.
+                // Count the command's work towards the time slice. One step of the work budget
+                // takes about as long as processing one byte.
                 pipeline.record_work(steps - budget.steps()).await;
                 reply
             }
@@ -477,7 +480,8 @@ impl Connection {
             }
             ExecutionMode::Frontend(FrontendCommand::Subscribe) => {
                 match Box::pin(self.session.subscribe(command.name, args)).await {
-                    // The confirmations are already in the subscriber's queue.
+                    // Add no reply, because the confirmations were pushed to the subscriber's
+                    // queue.
                     Ok(()) => return self.frontend.context.stats.count(command.name, Outcome::Ok),
                     Err(error) => Err(error),
                 }
@@ -498,7 +502,7 @@ impl Connection {
     ) -> Result<Reply, Error> {
         use FrontendCommand as P;
         if needs_earlier_commands(command) {
-            // The command must see the effects of all earlier commands.
+            // Run the pending commands first, because this command must see their effects.
             pipeline.run().await;
             pipeline.is_full = true;
         }

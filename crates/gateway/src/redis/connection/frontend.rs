@@ -10,7 +10,7 @@ use crate::redis::execution::scripts::ScriptEngine;
 use crate::redis::pubsub::channels::ChannelRegistry;
 use crate::redis::store::context::StoreContext;
 use crate::shared::backend::Backend;
-use crate::shared::notify::cluster_client;
+use crate::shared::notify::new_cluster_client;
 use crate::shared::resource_pool::ResourcePool;
 
 /// State shared by a frontend's connections.
@@ -34,7 +34,7 @@ impl Frontend {
         let scripts = ScriptEngine::new(quorate_script::Settings::default());
         Frontend {
             channels: Arc::new(ChannelRegistry::new(
-                cluster_client(&backend),
+                new_cluster_client(&backend),
                 &context.limits,
             )),
             executor: Arc::new(Executor::new(scripts)),

@@ -62,7 +62,7 @@ pub(super) async fn info(
         let _ = write!(text, "{gap}# {name}\r\n{}", lines.replace('\n', "\r\n"));
     };
     if is_requested("server") {
-        add_section("Server", &server_section(stats, tcp_port));
+        add_section("Server", &format_server_section(stats, tcp_port));
     }
     if is_requested("clients") {
         // Blocking commands such as `BLPOP` are not supported.
@@ -71,7 +71,7 @@ pub(super) async fn info(
         add_section("Clients", &lines);
     }
     if is_requested("memory") {
-        add_section("Memory", &memory_section());
+        add_section("Memory", &format_memory_section());
     }
     if is_requested("persistence") {
         let loading = u8::from(backend.ready().is_err());
@@ -80,26 +80,27 @@ pub(super) async fn info(
         add_section("Persistence", &lines);
     }
     if is_requested("stats") {
-        add_section("Stats", &stats_section(stats));
+        add_section("Stats", &format_stats_section(stats));
     }
     if is_requested("replication") {
         add_section("Replication", "role:master\nconnected_slaves:0\n");
     }
     if (is_all || is_named("commandstats")) && backend.allows(&Request::Status) {
-        add_section("Commandstats", &commandstats_section(stats));
+        add_section("Commandstats", &format_commandstats_section(stats));
     }
     if is_requested("cluster") {
         add_section("Cluster", "cluster_enabled:0\n");
     }
     if is_requested("keyspace") {
-        let lines = (0..DATABASES).map(|database| keyspace_line(key_counts, backend, database));
+        let lines =
+            (0..DATABASES).map(|database| build_keyspace_line(key_counts, backend, database));
         let lines: String = join_all(lines).await.into_iter().flatten().collect();
         add_section("Keyspace", &lines);
     }
     text
 }
 
-fn server_section(stats: &RedisStats, tcp_port: u16) -> String {
+fn format_server_section(stats: &RedisStats, tcp_port: u16) -> String {
     let pid = process::id();
     let seconds = stats.uptime().as_secs();
     format!(
@@ -115,7 +116,7 @@ fn server_section(stats: &RedisStats, tcp_port: u16) -> String {
 }
 
 /// Reports the resident memory of the whole process, because the data itself is on disk.
-fn memory_section() -> String {
+fn format_memory_section() -> String {
     let used = resident_bytes().map(|bytes| {
         let mebibytes = bytes as f64 / f64::from(1 << 20);
         format!("used_memory:{bytes}\nused_memory_human:{mebibytes:.2}M\nused_memory_rss:{bytes}\n")
@@ -130,7 +131,7 @@ fn resident_bytes() -> Option<u64> {
     Some(kibibytes << 10)
 }
 
-fn stats_section(stats: &RedisStats) -> String {
+fn format_stats_section(stats: &RedisStats) -> String {
     let mut processed = 0;
     let mut errors = 0;
     for entry in stats.commands() {
@@ -154,7 +155,7 @@ fn stats_section(stats: &RedisStats) -> String {
 
 /// As in Redis, `calls` includes failed commands but not those rejected before they ran. The
 /// frontend does not measure command durations.
-fn commandstats_section(stats: &RedisStats) -> String {
+fn format_commandstats_section(stats: &RedisStats) -> String {
     let mut lines = String::new();
     for counts in stats.commands().chunk_by(|a, b| a.name == b.name) {
         let mut done = 0;
@@ -180,7 +181,7 @@ fn commandstats_section(stats: &RedisStats) -> String {
 
 /// Returns a database's `Keyspace` line, after counting one more page of keys if one is due.
 /// Returns `None` if the database is empty or the client may not list it.
-async fn keyspace_line(
+async fn build_keyspace_line(
     counts: &KeyCounts,
     backend: &RestrictedBackend,
     database: u16,
@@ -273,8 +274,8 @@ impl KeyCount {
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
-        // The pause keeps other clients from listing concurrently, and expires even if this client
-        // disconnects before `end_page`.
+        // Pause counting now, so that other clients do not list concurrently. The pause expires by
+        // itself if this client disconnects before it calls `end_page`.
         self.paused_until = Some(now + PAGE_TIME_MAX * PAUSE_FACTOR);
         let unfinished = self.unfinished.clone().filter(|pass| pass.is_recent(now));
         Some(unfinished.unwrap_or(KeyCountScan {
@@ -302,7 +303,8 @@ impl KeyCount {
             self.unfinished = None;
             return;
         }
-        // The last complete count is stale if the partial count already exceeds it.
+        // Discard the last complete count if the scan in progress has found more keys, which shows
+        // that the count is stale.
         self.complete.take_if(|last| last.keys < pass.keys);
         self.unfinished = Some(pass);
     }

@@ -27,8 +27,9 @@ pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
     )
 }
 
-/// Whether a command can be deferred until the watched keys are validated. Commands that run
-/// outside the pipeline or change the connection state cannot.
+/// Whether a command may be queued in a `MULTI` that follows `WATCH`. Such commands are deferred
+/// until the watched keys are validated, which is impossible for commands that run outside the
+/// pipeline or change the connection state.
 fn is_allowed_after_watch(command: &Command, arguments: &[Bytes]) -> bool {
     use FrontendCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
     match command.run {

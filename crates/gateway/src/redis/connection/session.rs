@@ -20,8 +20,8 @@ const TEXT_BYTES_MAX: usize = 1 << 10;
 /// The state of a connection.
 pub(super) struct Session {
     frontend: Arc<Frontend>,
-    /// The client's identity and database. It is replaced when either changes, and pending commands
-    /// keep the previous value.
+    /// The client's identity and selected database. A change of either creates a new context, so
+    /// pending commands keep the context in which they were sent.
     pub(super) caller: Arc<ClientContext>,
     pub(super) version: Version,
     id: i64,
@@ -238,8 +238,8 @@ impl Session {
             ("setname", [name]) => self.set_name(name),
             // Accepted and ignored: these only describe the client or tune memory eviction.
             ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
-            // Clients probe for this subcommand when they connect. Redis returns the same error, so
-            // it is not counted as a rejection.
+            // Return the same error as Redis, and do not count it as a rejection, because clients
+            // probe for this subcommand when they connect.
             ("maint_notifications", _) => Err(Error::invalid(
                 "unknown subcommand 'maint_notifications' of CLIENT",
             )),

@@ -51,9 +51,14 @@ impl TransactionQueues {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends newly queued transactions to those left over from the previous batch. If there are
-    /// none at all, removes the queue and returns false.
-    fn refill(&self, id: &QueueId, transactions: &mut VecDeque<QueuedTransaction>) -> bool {
+    /// Moves newly queued transactions to the end of `transactions`, which holds those left over
+    /// from the previous batch. If `transactions` is still empty, removes the queue and returns
+    /// false.
+    fn try_refill_batch(
+        &self,
+        id: &QueueId,
+        transactions: &mut VecDeque<QueuedTransaction>,
+    ) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
             transactions
@@ -128,7 +133,7 @@ impl Executor {
     /// Runs batches for a hash tag until its queue is empty.
     async fn serve_hash_tag(self: Arc<Self>, id: QueueId) {
         let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
-        while self.queues.refill(&id, &mut batcher.transactions) {
+        while self.queues.try_refill_batch(&id, &mut batcher.transactions) {
             batcher.run_batch(&self.scripts.pool).await;
         }
     }
@@ -214,8 +219,8 @@ impl Batcher {
                 self.respond(vec![Err(error); count])
             }
         }
-        // Each key read counts against the credential's rate limit. Each transaction has already
-        // been charged for one read.
+        // Charge each key read to the credential's rate limit, except for one read per transaction,
+        // which was charged earlier.
         for _ in count..reads {
             caller.wait_for_quota().await;
         }
@@ -262,8 +267,8 @@ impl Batcher {
                     Some(error)
                 }
             };
-            // Only this transaction fails, but the batch must end because the snapshots contain its
-            // changes.
+            // Fail only this transaction, but end the batch, because the snapshots still contain
+            // the failed transaction's changes.
             results.extend(error.map(Err));
             read_set.discard_writes_after(writes_before);
             break;
@@ -274,7 +279,8 @@ impl Batcher {
     /// Dequeues one transaction per result, and sends it that result.
     fn respond(&mut self, results: Vec<TransactionResult>) {
         for (queued, result) in self.transactions.drain(..results.len()).zip(results) {
-            // The pipeline only drops the receiver when the process is exiting.
+            // Ignore a send error: the pipeline drops the receiver only when the process is
+            // exiting.
             let _ = queued.reply_to.send(result);
         }
     }

@@ -80,7 +80,8 @@ enum ReplySlot {
 }
 
 impl ReplySlot {
-    /// Whether a valid command was rejected, as opposed to failing through a client error.
+    /// Whether Quorate rejected a valid command. Client errors, such as invalid syntax, do not
+    /// count.
     fn is_rejected(&self) -> bool {
         let is_rejected = |reply: &Reply| {
             reply
@@ -126,7 +127,7 @@ type ReplyPosition = (usize, usize);
 /// Returns the bytes to reserve for a pending command.
 fn pending_command_bytes(command: &'static Command, arguments: &[Bytes]) -> usize {
     match command.run {
-        // If the command is rejected, each of its keys may become a task.
+        // Also reserve memory per key, because rejecting the command may create one task per key.
         ExecutionMode::MultiKey(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
         ExecutionMode::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
             SCRIPT_BYTES + script_keys(arguments).unwrap_or_default().len() * COMMAND_BYTES
@@ -304,8 +305,8 @@ impl Pipeline {
         let Some(slot) = self.add_slot(caller, command, arguments).await else {
             return;
         };
-        // When rate limited, run the earlier keys first, unless they must be stored atomically with
-        // the later ones.
+        // If the client hits its rate limit within the command, the keys added so far may run
+        // before it waits. This is not allowed if all keys must be stored atomically.
         let may_split = self.multi.is_none()
             && parts.len() > 1
             && common_hash_tag(command.keys(arguments)).is_none();
@@ -480,7 +481,8 @@ impl Pipeline {
         // A hash tag starts only once it has a store permit, which bounds the hash tags in flight.
         // The waiting hash tags share one deadline, which is reset whenever one completes.
         for (hash_tag, tasks) in hash_tags {
-            // Backpressure for small commands that create large values.
+            // Apply backpressure to small commands that create large values: wait for the running
+            // tasks and for the rate limit.
             if padding_bytes >= BYTES_MAX {
                 while let Some(replies) = running.next().await {
                     fill_slots(&mut self.slots, replies);
@@ -604,7 +606,8 @@ async fn run_hash_tag(
         let counts = group.iter().map(|unit| unit.tasks);
         let store = first_permit.take();
         if group[0].is_optimistic {
-            // An optimistic transaction must not hold a store permit while it is queued.
+            // Release the store permit, because an optimistic transaction must not hold one while
+            // it is queued.
             drop(store);
             let steps = counts.map(|count| tasks.by_ref().take(count).map(|t| t.step).collect());
             let transactions = steps
@@ -648,7 +651,8 @@ async fn run_transactions(
     if let [transaction] = &transactions[..]
         && let Some(error) = transaction.rejection()
     {
-        // Skip the batch queue, because one command can reject a very large number of hash tags.
+        // Return the rejection without going through the batch queue, because one rejected command
+        // can span a very large number of hash tags.
         return vec![Reply::Error(error); transaction.steps.len()];
     }
     let counts: Vec<usize> = transactions

@@ -394,11 +394,13 @@ impl<'a> ReadSet<'a> {
         };
         match response? {
             Response::Keys(_) => Ok(CommitOutcome::Done),
-            // The bucket does not exist until the first write.
+            // A missing bucket confirms that the keys are still absent, because the first write
+            // creates the bucket.
             Response::Rejected(Rejection::NotFound(_)) if were_absent && !has_writes => {
                 Ok(CommitOutcome::Done)
             }
-            // A context is rejected if its bucket was flushed in the meantime.
+            // Treat a rejected context as a conflict too: it means that the bucket was flushed
+            // after the read.
             Response::Rejected(Rejection::ConditionFailed(_) | Rejection::BadContext(_)) => {
                 Ok(CommitOutcome::KeyChanged)
             }

@@ -225,7 +225,7 @@ impl Scanner<'_> {
             Ok(())
         });
         let visited = visited.await;
-        // The pipeline reserves memory for the reply itself.
+        // Release this reservation, because the pipeline makes its own for the reply.
         memory.release(reserved);
         visited.map(|()| Reply::Array(found))
     }

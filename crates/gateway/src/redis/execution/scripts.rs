@@ -68,7 +68,7 @@ pub(super) fn script_owner(caller: &ClientContext) -> Owner {
 }
 
 /// Checks that the caller may use scripts.
-fn check_scripts(caller: &ClientContext) -> Result<(), Error> {
+fn check_scripts_allowed(caller: &ClientContext) -> Result<(), Error> {
     if caller.context.rules.rejects_scripts {
         let message = "scripting is disabled on this node; see the redis_scripts setting";
         return Err(Error::Unsupported(message.into()));
@@ -148,7 +148,7 @@ impl ScriptEngine {
         command: &Command,
         mut arguments: Arguments<'_>,
     ) -> Result<ScriptCall, Error> {
-        check_scripts(caller)?;
+        check_scripts_allowed(caller)?;
         let text = arguments.bytes()?;
         let key_count = usize::try_from(arguments.integer()?)
             .map_err(|_| Error::invalid("Number of keys can't be negative"))?;
@@ -184,7 +184,7 @@ impl ScriptEngine {
         caller: &ClientContext,
         mut arguments: Arguments<'_>,
     ) -> Result<Reply, Error> {
-        check_scripts(caller)?;
+        check_scripts_allowed(caller)?;
         let subcommand = arguments.option().unwrap_or_default();
         match (&subcommand[..], arguments.rest()) {
             ("load", [text]) => {

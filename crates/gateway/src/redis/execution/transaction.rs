@@ -1,5 +1,5 @@
 //! An optimistic transaction runs on a [`ReadSet`], and commits atomically. It is a script, a
-//! multi-key command, or a `MULTI` with one of these or with `WATCH`.
+//! multi-key command, or a `MULTI` that contains such a command or follows `WATCH`.
 //!
 //! A script runs in a child process (`quorate_script`), and sends each of its commands here.
 //! *Invariant:* the frontend trusts nothing that a child sends. Each command is checked against the
@@ -244,10 +244,12 @@ pub(crate) fn time_reply() -> Reply {
 
 /// Whether a script terminated with this command error, possibly wrapped in additional text.
 fn is_uncaught(error: &Error, reply: &Reply) -> bool {
-    // Line breaks are stripped from a script's error reply.
+    // Replace line breaks before comparing, because they are also replaced in a script's error
+    // reply.
     let text = error.to_string().replace(['\r', '\n'], " ");
     let script_error = reply.error().map(Error::to_string);
-    // The script may have caught several hash tag errors, and re-raised an earlier one.
+    // Also match any hash tag error, because the script may have caught several and re-raised an
+    // earlier one.
     script_error.is_some_and(|script_error| {
         script_error.contains(&text) || script_error.contains(SECOND_HASH_TAG)
     })
@@ -260,9 +262,9 @@ struct ScriptHost<'a, 'c> {
     read_set: &'a mut ReadSet<'c>,
     /// The error that aborted the script. All further commands fail with it, too.
     stop: Option<Error>,
-    /// The error of the last command that Redis supports but Quorate does not, such as one on a
-    /// second hash tag. As in Redis Cluster, the script may catch it; otherwise its writes are
-    /// discarded.
+    /// The most recent error for an operation that Redis supports but Quorate does not, such as
+    /// using a second hash tag. As in Redis Cluster, the script may catch the error. If it does
+    /// not, its writes are discarded.
     unsupported: Option<Error>,
 }
 

@@ -50,7 +50,7 @@ async fn read_vectors(
         .collect();
     match send_request(caller, commands, memory).await? {
         Response::Keys(responses) => responses.into_iter().map(extract_vector).collect(),
-        // The bucket does not exist until the first write.
+        // Return empty version vectors, because the bucket is created only by the first write.
         Response::Rejected(Rejection::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
         // This gateway has a read-only certificate and cannot fetch version vectors. Comparing
         // causal contexts is enough to protect its reads.

@@ -209,7 +209,7 @@ async fn forward_feed_events(
                         }
                         Notification::Counts { id, counts } => {
                             if let Some(sender) = channels.table().queries.get(&id) {
-                                // The query may have timed out.
+                                // Ignore a send error, which means that the query has timed out.
                                 let _ = sender.send(counts);
                             }
                         }
@@ -404,7 +404,8 @@ impl ChannelRegistry {
             );
             let frontends = match self.cluster.call_node(node, query).await {
                 Response::Appended(frontends) => frontends,
-                // A gateway's certificate may be restricted to some databases.
+                // Skip other databases that this gateway may not access. Its certificate may be
+                // restricted to some databases.
                 Response::Rejected(Rejection::PermissionDenied(_))
                     if database != caller.database =>
                 {

@@ -58,7 +58,8 @@ pub(super) fn parse_keyspace_target(
         let message = "keyevent notifications are not supported; subscribe to __keyspace@0__:KEY";
         return Err(Error::Unsupported(message.into()));
     }
-    // A `*` may also match the colon and the start of any key.
+    // Watch all keys if the pattern up to its first `*` matches a keyspace channel prefix, because
+    // the `*` can also match the colon and any key.
     let star = name.iter().position(|byte| *byte == b'*');
     if is_pattern && let Some(star) = star {
         let databases = databases_matching(&name[..=star])?;

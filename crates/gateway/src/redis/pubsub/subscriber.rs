@@ -137,8 +137,8 @@ impl Subscriber {
 }
 
 impl Subscription {
-    /// Whether this subscription should receive a message. If it is not a pattern, the caller must
-    /// already have matched the channel.
+    /// Whether this subscription should receive a message. For a channel subscription (not a
+    /// pattern), the caller must first check that the channel name matches.
     pub(super) fn matches(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
         if !self.subscriber.may_read(database) {
             return false;

@@ -200,7 +200,8 @@ impl Subscriptions {
             let pending = self.pending.remove(name);
             let count = pending.as_ref().map_or(0, |(_, watches)| watches.len());
             wait_for_throttle(&self.subscriber, count).await;
-            // Delivery needs this lock, so no message can overtake the confirmation.
+            // Hold the table lock, which delivery also needs, so that no message can overtake the
+            // confirmation.
             let mut table = self.channels.table();
             if let Some((mut subscription, watches)) = pending {
                 let key = (is_pattern, subscription.name.clone(), self.id);

@@ -65,7 +65,7 @@ struct Message {
 }
 
 /// The channel of a subscription in [`TenantRegistry::index`].
-fn index_channel(key: &SubscriptionKey) -> Option<Bytes> {
+fn channel_index_key(key: &SubscriptionKey) -> Option<Bytes> {
     let (is_pattern, name, _) = key;
     (!is_pattern).then(|| name.clone())
 }
@@ -187,7 +187,8 @@ impl TenantRegistry {
     ) {
         let subscriber = &subscription.subscriber;
         let quota_key = subscriber.account.quota_key.clone();
-        self.index.insert((index_channel(&key), quota_key.clone()));
+        self.index
+            .insert((channel_index_key(&key), quota_key.clone()));
         let tenant = self
             .all
             .entry(quota_key)
@@ -210,11 +211,12 @@ impl TenantRegistry {
         };
         tenant.subscriptions.remove(key);
         if tenant
-            .subscriptions_to(index_channel(key).as_ref())
+            .subscriptions_to(channel_index_key(key).as_ref())
             .next()
             .is_none()
         {
-            self.index.remove(&(index_channel(key), quota_key.clone()));
+            self.index
+                .remove(&(channel_index_key(key), quota_key.clone()));
         }
         if tenant.subscriptions.is_empty() {
             self.all.remove(quota_key);
@@ -323,7 +325,8 @@ impl TenantRegistry {
         let mut counts = BTreeMap::new();
         for (_, subscription) in ranges.into_iter().flatten() {
             budget.spend_steps(Budget::STEPS_PER_NAME)?;
-            // For an ordinary channel, `PUBLISH` in this database would return the same count.
+            // Also count other databases' subscriptions to an ordinary channel that the query
+            // names. This reveals nothing new, because `PUBLISH` would return the same count.
             let is_visible = subscription.database == database
                 || (is_named && subscription.reporters.is_empty());
             if !is_visible || !subscription.subscriber.may_read(database) {

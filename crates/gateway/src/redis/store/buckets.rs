@@ -15,7 +15,7 @@ use super::errors::error_from_response;
 /// How long a bucket's `ttl` is cached. Scripts see a changed `ttl` after at most this time.
 const TTL_AGE_MAX: Duration = Duration::from_secs(1);
 
-fn bucket_request(database: u16, action: BucketAction) -> Request {
+fn build_bucket_request(database: u16, action: BucketAction) -> Request {
     let bucket = bucket_name(database);
     Request::Bucket(BucketRequest { bucket, action })
 }
@@ -31,7 +31,7 @@ impl Store {
     }
 
     async fn send_request(&self, action: BucketAction) -> Response {
-        self.call(bucket_request(self.caller.database, action))
+        self.call(build_bucket_request(self.caller.database, action))
             .await
     }
 
@@ -43,8 +43,9 @@ impl Store {
         }
     }
 
-    /// Checks that a multi-key read may be split into single-key reads, which is not linearizable.
-    pub(super) async fn check_split_reads(&self) -> Result<(), Error> {
+    /// Fails if the bucket is linearizable. Call this before splitting a multi-key read into
+    /// single-key reads, because the separate reads would not be atomic.
+    pub(super) async fn check_split_reads_allowed(&self) -> Result<(), Error> {
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(bucket) if bucket.consistency == Consistency::Linearizable => {
                 let reason = "linearizable multi-key reads require a gateway certificate with the \
@@ -115,8 +116,8 @@ impl Store {
         let _guard = tokio::time::timeout(BUCKET_WAIT_MAX, creating)
             .await
             .map_err(|_| still_creating())?;
-        // An earlier holder of the lock may have created the bucket. A lookup by each waiter in
-        // turn would form a lock convoy.
+        // Check the cached flag again, because an earlier holder of the lock may have created the
+        // bucket. Otherwise, each waiter would look up the bucket in turn and form a lock convoy.
         if self.created_flag().load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -124,7 +125,8 @@ impl Store {
         let response = loop {
             let mut response = self.send_request(BucketAction::Show).await;
             if matches!(&response, Response::Bucket(info) if !info.has_fixed_kind()) {
-                // This node may have missed an explicit creation, which must take precedence.
+                // Use the auto-create action, so that an explicit creation that this node has
+                // missed takes precedence.
                 response = self.send_request(BucketAction::AutoCreateDatabase).await;
             }
             match response {
@@ -178,7 +180,7 @@ impl Store {
         } else {
             selected..selected + 1
         };
-        let clears = databases.map(|database| bucket_request(database, BucketAction::Clear));
+        let clears = databases.map(|database| build_bucket_request(database, BucketAction::Clear));
         clears
             .clone()
             .try_for_each(|clear| self.caller.check_request(&clear))?;
@@ -189,7 +191,7 @@ impl Store {
                     flushed += 1;
                     continue;
                 }
-                // The bucket does not exist until the first write.
+                // Skip a database that was never written to, and therefore has no bucket.
                 Response::Rejected(Rejection::NotFound(_)) => continue,
                 Response::Rejected(Rejection::Unavailable {
                     needed, responded, ..

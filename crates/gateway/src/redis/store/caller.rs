@@ -62,15 +62,15 @@ impl ClientContext {
 
     /// Checks that the token allows changing the database.
     pub(crate) fn check_writes(&self) -> Result<(), Error> {
-        self.check_request(&self.placeholder_write())
+        self.check_request(&self.build_placeholder_write())
     }
 
     /// Whether the token would allow changing the database. A missing role is not logged.
     pub(crate) fn allows_writes(&self) -> bool {
-        self.backend.allows(&self.placeholder_write())
+        self.backend.allows(&self.build_placeholder_write())
     }
 
-    fn placeholder_write(&self) -> Request {
+    fn build_placeholder_write(&self) -> Request {
         Request::Write(Write::one(KeyWrite::new(self.bucket(), "", Action::Delete)))
     }
 

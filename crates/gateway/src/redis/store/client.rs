@@ -80,11 +80,12 @@ impl Store {
         let deadline = Instant::now() + BUCKET_WAIT_MAX;
         loop {
             let response = backend.call(header.clone(), request.clone()).await;
-            // Another client has just created the bucket, and some node does not know about it yet.
+            // Retry on `BucketChanged`: another client has just created the bucket, and some node
+            // still has stale metadata.
             let is_bucket_stale =
                 matches!(response, Response::Rejected(Rejection::BucketChanged(_)));
             if !is_bucket_stale || Instant::now() > deadline {
-                // Redis replies cannot carry a fencing token.
+                // Drop the fencing token, because Redis replies cannot carry one.
                 return response.split_token().0;
             }
             tokio::time::sleep(BUCKET_RETRY_DELAY).await;

@@ -193,13 +193,14 @@ impl Store {
             other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
                 let is_denied = matches!(other, Response::Rejected(Rejection::PermissionDenied(_)));
                 if is_denied && !has_writes && !has_multiple_units(parts) {
-                    Box::pin(self.check_split_reads()).await?;
+                    Box::pin(self.check_split_reads_allowed()).await?;
                 }
                 return split_or_fail(parts, other, has_writes);
             }
             other => return Err(error_from_response(other, has_writes)),
         };
-        // Only a request with one key and no transaction can have fewer replies than commands.
+        // Put the replies back into command order. Replies can be missing at the end only if the
+        // request has one key and no transaction.
         let mut replies = vec![None; parts.len()];
         for (positions, response) in by_key.values().zip(responses) {
             let KeyResponse::Replies(key_replies) = response else {
@@ -241,7 +242,7 @@ impl Store {
             Store::call_with_response_memory(&caller.backend, Options::default(), memory, get);
         let replies = match response.await?.into_key_response() {
             Ok(KeyResponse::Replies(replies)) => decode_replies(&replies)?,
-            // The bucket was not created yet.
+            // The bucket does not exist, so run the commands locally on an empty value.
             Ok(KeyResponse::Absent) => ValueBuffer::new(None, None, now_ms())
                 .run_within_budget(commands(), &mut Budget::for_values(0)),
             Ok(_) => return Err(self.kind_mismatch()),
@@ -250,8 +251,8 @@ impl Store {
         Ok(self.count_hits(replies, parts.len()))
     }
 
-    /// If an extra `EXISTS` reply follows the replies to `reads` reads of one key, removes it and
-    /// counts those reads as hits or misses.
+    /// Counts `reads` reads of one key as hits or misses, using the reply to the `EXISTS` that was
+    /// appended to them, and removes that reply. Does nothing if there is no such reply.
     fn count_hits(&self, mut replies: Vec<Reply>, reads: usize) -> Vec<Reply> {
         if replies.len() > reads {
             let is_hit = replies.pop() == Some(Reply::Int(1));
@@ -262,8 +263,8 @@ impl Store {
         replies
     }
 
-    /// Fails the writes among these operations with `error`, and runs only the reads. If `error` is
-    /// an exceeded limit, reads inside transactions also fail.
+    /// Fails the write operations with `error`, and runs only the reads. If `error` reports an
+    /// exceeded limit, reads inside transactions also fail.
     async fn run_only_reads(
         &self,
         parts: &[KeyOperation],
@@ -315,7 +316,8 @@ fn split_or_fail(
         _ if has_multiple_units && !has_writes => {
             Ok(SendOutcome::MustSplitReads(|a, b| a.unit == b.unit))
         }
-        // The bucket does not exist yet, or this gateway has a read-only certificate.
+        // Retry the reads one key at a time. The request was rejected because the bucket does not
+        // exist, or because this gateway has a read-only certificate.
         Response::Rejected(NotFound(_) | PermissionDenied(_)) if !has_writes => {
             Ok(SendOutcome::MustSplitReads(|a, b| a.key == b.key))
         }

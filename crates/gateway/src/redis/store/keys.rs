@@ -19,8 +19,8 @@ use crate::shared::access::RestrictedBackend;
 
 /// A value that was read before a write.
 pub(crate) struct Snapshot {
-    /// The value, with the store's limits for it. The buffer's current time comes from the clock
-    /// that decides whether the value has expired.
+    /// The value, with the store's size limits. The buffer also holds the current time, taken from
+    /// the clock that decides whether the value has expired.
     pub(crate) buffer: ValueBuffer,
     /// The value's causal context. Empty if the key has no value.
     pub(crate) context: Bytes,
@@ -143,7 +143,8 @@ impl Store {
         loop {
             self.create_bucket().await?;
             let response = Store::send_write(&self.caller.backend, &write, memory).await?;
-            // The coordinator does not know about a new bucket yet, or the bucket was dropped.
+            // Retry on `NotFound`: either the new bucket has not reached the coordinator, or the
+            // bucket was dropped and must be created again.
             let lacks_bucket = matches!(response, Response::Rejected(Rejection::NotFound(_)));
             if !lacks_bucket || Instant::now() > deadline {
                 return Ok(response);

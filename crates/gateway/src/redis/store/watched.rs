@@ -24,8 +24,8 @@ pub(crate) struct Watch {
     since: Instant,
     /// Whether a transaction has seen a different version of a watched key.
     has_changed: Arc<AtomicBool>,
-    /// Whether a `WATCH` has failed. Some clients continue with `MULTI` and would treat the
-    /// transaction as successful.
+    /// Whether a `WATCH` has failed. This is remembered because some clients ignore the error,
+    /// continue with `MULTI`, and would treat the transaction as successful.
     pub(crate) has_failed: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Keyspaces, as in Cassandra: assigns new buckets to a keyspace, and validates keyspace
-//! alterations against the existing buckets.
+//! Keyspaces, as in Cassandra: assigns new buckets to a keyspace, and validates replication changes
+//! against the existing buckets.
 //!
 //! A bucket's entry stores the *initial* replication of its keyspace, which determines the keyspace
 //! id. The layouts store the current replication, the only one that users see and specify.
@@ -107,7 +107,8 @@ impl BucketCatalog {
         }
 
         let default = layouts.newest().replication(self.default_keyspace());
-        // Creating a linearizable bucket with named regions requires all nodes (rule L1).
+        // A linearizable bucket defaults to this node's region. Because this is a named region,
+        // creating the bucket requires all nodes (rule L1).
         let own_region = is_linearizable.then(|| vec![self.own_region(layouts)]);
         let n = *selector.n.get_or_insert(default.n);
         let regions = selector
@@ -223,7 +224,7 @@ impl BucketCatalog {
         ))
     }
 
-    /// Validates the next layout's keyspace alterations against the existing buckets.
+    /// Validates the next layout's replication changes against the existing buckets.
     ///
     /// # Errors
     /// Fails if a keyspace is unknown, or if a bucket's quorum could never be met.
@@ -238,7 +239,8 @@ impl BucketCatalog {
             if self.placement(id).is_none() {
                 return Err(Rejection::NotFound(MissingResource::Keyspace(name)));
             }
-            // Requests cap a default quorum at the number of replicas, so the buckets stay usable.
+            // An override skips the quorum check. The buckets remain usable, because requests cap a
+            // bucket's default quorum at the number of replicas.
             if apply.override_buckets {
                 continue;
             }
@@ -287,8 +289,8 @@ fn join_named_keyspace(
     mut selector: KeyspaceSelector<'_>,
     layouts: &LayoutView,
 ) -> Result<Keyspace, Rejection> {
-    // A restore accepts a keyspace that was altered since the backup, unless it has gained a
-    // region.
+    // A restore accepts a keyspace whose replication has changed since the backup, unless the
+    // keyspace has gained a region.
     let mut allowed_regions = None;
     if matches!(action, BucketAction::Restore(_)) {
         selector.n = None;

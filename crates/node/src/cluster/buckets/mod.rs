@@ -26,7 +26,8 @@
 //! second drop could begin the same generation, and data written between the two drops would
 //! survive the second.
 //!
-//! *Invariant:* only a drop discards data. See [`superseded`] for generations that end otherwise.
+//! *Invariant:* only a drop discards data. See [`superseded`] for generations that end without a
+//! drop.
 //!
 //! *Invariant:* automatic creation does not override an explicit bucket, or undo its drop. The
 //! generation numbers in [`superseded`] and [`BucketEntry::is_explicit`] ensure this in any merge.
@@ -180,8 +181,8 @@ pub(crate) struct BucketCatalog {
     superseded: BTreeMap<BucketId, CatalogEntry>,
     /// The replica placement of `default` and of each keyspace in the table.
     placements: SmallMap<KeyspaceId, Arc<Placement>>,
-    /// For each client-created keyspace in `placements`, the first bucket that this node saw in it.
-    /// The keyspace counts against that bucket's quota, even after the bucket is dropped.
+    /// For each client-created keyspace in `placements`, the name of the first bucket seen in that
+    /// keyspace. The keyspace counts against that bucket's quota, even after the bucket is dropped.
     keyspace_creators: Vec<String>,
     digest: u128,
 }
@@ -299,8 +300,8 @@ impl BucketCatalog {
             && !self.superseded.contains_key(&id)
     }
 
-    /// Whether the table has the bucket name for this generation, which the node requires before it
-    /// stores the generation's records.
+    /// Whether the table knows the name of the bucket that this generation belongs to. The node
+    /// stores a generation's records only once it knows that name.
     pub(crate) fn has_name_for(&self, id: BucketId) -> bool {
         let known = self.latest.get(&id.with_generation(0));
         known.is_some_and(|latest| {
@@ -325,7 +326,8 @@ impl BucketCatalog {
             return Some(current);
         }
         let creates = proposed.version == 0 && proposed.superseded.is_some();
-        // An explicit creation supersedes an automatic one.
+        // An automatically created bucket does not conflict with an explicit creation, which
+        // supersedes it.
         let exists = current.properties.is_some() && current.is_explicit == proposed.is_explicit;
         if creates && exists && current.generation >= proposed.dropped_before() {
             return Some(current);
@@ -364,8 +366,9 @@ impl BucketCatalog {
             .filter_map(|keyspace| self.placements.get(&keyspace))
     }
 
-    /// Returns the names of the first few buckets whose placement matches `predicate`. The
-    /// `default` keyspace represents future buckets, because every bucket creation reads from it.
+    /// Returns the names of the first few buckets whose placement matches `predicate`. If no bucket
+    /// matches but the `default` keyspace does, returns that keyspace's name, because every bucket
+    /// creation reads from it.
     pub(crate) fn bucket_names_where(&self, predicate: impl Fn(&Placement) -> bool) -> Vec<String> {
         let keyspaces: BTreeSet<_> = self
             .placements()
@@ -543,7 +546,7 @@ impl BucketCatalog {
 
     fn insert_entry(&mut self, entry: BucketEntry, layouts: &LayoutView) -> Result<(), String> {
         let known = self.build_catalog_entry(entry, layouts)?;
-        self.set_superseded(&known.entry, layouts)?;
+        self.set_superseded_generations(&known.entry, layouts)?;
         let latest = LatestGeneration {
             id: known.id,
             name: known.entry.name.clone(),

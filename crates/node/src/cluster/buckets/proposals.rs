@@ -30,8 +30,8 @@ impl BucketCatalog {
     ) -> Result<Proposal, Rejection> {
         let name: &str = &current.name.clone();
         let is_known = current != BucketEntry::implicit(name);
-        // An auto-created Redis database can be updated and cleared. Like any other implicit
-        // bucket, it can also be created explicitly.
+        // An auto-created Redis database counts as created for updates and clears. It does not for
+        // an explicit creation, which is allowed as for any other implicit bucket.
         let is_created = match action {
             BucketAction::Create(_) | BucketAction::Restore(_) | BucketAction::Set(_) => {
                 current.is_created()
@@ -73,7 +73,8 @@ impl BucketCatalog {
                 )));
             }
             BucketAction::Drop | BucketAction::Clear => {
-                // The drop of a Redis database must win a merge with a concurrent `FLUSHDB`.
+                // Dropping a Redis database advances the generation by 2, so that the drop wins a
+                // merge with a concurrent `FLUSHDB`, which advances it by 1.
                 let is_database =
                     current.properties.as_ref().map(|p| p.kind) == Some(DATABASE_KIND);
                 let step = 1 + u32::from(is_database && *action == BucketAction::Drop);
@@ -133,8 +134,9 @@ impl BucketCatalog {
         };
         if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
             next.kind = kind;
-            // Only multi-value buckets have siblings. `validate_properties` rejects a change that
-            // sets `max_siblings` together with another kind.
+            // Reset `max_siblings` when the kind changes, because only multi-value buckets have
+            // siblings. If this change also sets it for another kind, `validate_properties` rejects
+            // the change.
             next.max_siblings = None;
         }
         if let Some(separator) = &changes.group_by {
@@ -173,8 +175,8 @@ impl BucketCatalog {
         let before = current.current_properties().unwrap_or_default();
         let placement = self.validate_properties(&before, &next, layouts)?;
         let old_keyspace = before.keyspace(self.defaults.n);
-        // A Redis client may create this database automatically. An explicit creation would lose
-        // the merge with that entry unless it begins a new generation.
+        // Always create a Redis database in a new generation. Otherwise, the entry would lose a
+        // merge with the entry that a Redis client may create automatically.
         let needs_generation = is_database_name(name) && current.properties.is_none();
         let keeps_generation = old_keyspace
             .is_ok_and(|keyspace| keyspace.id() == placement.keyspace_id())
@@ -183,12 +185,14 @@ impl BucketCatalog {
             && !needs_generation;
         let is_explicit = match action {
             BucketAction::AutoCreateDatabase => false,
-            // A retried drop of a superseded generation arrives here as an update without changes.
+            // An empty update does not make the bucket explicit, because it may be the retried drop
+            // of a superseded generation.
             BucketAction::Update(_) => current.is_explicit || !changes.is_empty(),
             _ => true,
         };
-        // Applications repeat their bucket creation on every start. An earlier update may be
-        // unacknowledged, so confirming an updated bucket requires the update quorum.
+        // Treat a `Set` that changes nothing as a repeated creation, which applications send on
+        // every start. Exclude updated buckets: an earlier update may be unacknowledged, so
+        // confirming it requires the update quorum.
         let confirms_creation = matches!(action, BucketAction::Set(_))
             && is_created
             && current.generation == 0
@@ -196,8 +200,9 @@ impl BucketCatalog {
             && next == before;
         let is_creation = !is_created || confirms_creation;
         let entry = if keeps_generation {
-            // A repeated creation also increments the version. A node with a conflicting creation
-            // would reject the current version, and the request could stall until it times out.
+            // Increment the version even for a repeated creation. Otherwise, a node with a
+            // conflicting creation would reject the proposal, and the request could stall until it
+            // times out.
             let mut entry = BucketEntry {
                 version: current.version + 1,
                 is_explicit,

@@ -53,7 +53,8 @@ impl Quota {
         used_by: impl Fn(&Principal) -> usize,
         hint: impl FnOnce() -> String,
     ) -> Result<(), QuotaExceeded> {
-        // Only the last principal is authenticated. An asserted principal cannot raise its limit.
+        // The reserved share is available to limited credentials and operators. Only the last
+        // principal is authenticated, so the earlier, asserted ones cannot raise the limit.
         let may_use_reserve = principals.last().is_some_and(Principal::is_limited)
             || principals
                 .iter()

@@ -14,9 +14,9 @@ use quorate_ring::KeyspaceId;
 use super::{BucketCatalog, CatalogEntry, NAMED_MAX};
 use crate::cluster::layouts::LayoutView;
 
-/// The number of generation numbers from which the hash of a bucket creation selects one. With
-/// fewer, different creations would collide more often. With more, a bucket name could be created
-/// fewer than 460,000 times.
+/// The size of the range from which an explicit bucket creation picks its generation number by
+/// hash. With a smaller range, different creations would collide more often. With a larger one, a
+/// bucket name could be created fewer than 460,000 times.
 const GENERATION_CHOICES: u32 = 8_192;
 /// How much an automatic bucket creation increments the generation number. A concurrent drop
 /// increments it by only 1 or 2.
@@ -100,13 +100,13 @@ impl BucketCatalog {
     }
 
     /// Replaces the superseded generations of a bucket by those of its new entry.
-    pub(super) fn set_superseded(
+    pub(super) fn set_superseded_generations(
         &mut self,
         entry: &BucketEntry,
         layouts: &LayoutView,
     ) -> Result<(), String> {
-        // The first generation after the last drop exists implicitly, so a client may have written
-        // to it on another node without this node knowing yet.
+        // Always keep the first generation after the last drop. It exists implicitly, so a client
+        // may have written to it through another node without this node's knowledge.
         let first = entry
             .superseded
             .iter()
@@ -164,7 +164,7 @@ impl BucketCatalog {
     ///
     /// # Errors
     /// Fails if an earlier generation was in use, because the entry would drop that one too.
-    pub(crate) fn entry_dropping_superseded(
+    pub(crate) fn build_superseded_drop_entry(
         &self,
         bucket: &str,
         generation: u32,

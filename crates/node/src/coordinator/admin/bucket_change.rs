@@ -47,10 +47,10 @@ impl Coordinator {
             return Ok(());
         }
         if let Some((bucket, generation)) = SupersededGenerations::parse_name(&request.bucket) {
-            // Validation allows only drops for a superseded generation, and such a drop changes no
-            // bucket property.
+            // This request is a drop, the only change that validation allows for a superseded
+            // generation. It leaves the bucket's properties unchanged.
             let proposal = Proposal {
-                entry: cx.buckets.entry_dropping_superseded(bucket, generation)?,
+                entry: cx.buckets.build_superseded_drop_entry(bucket, generation)?,
                 must_be_empty: false,
                 may_skip_regions: false,
             };
@@ -255,7 +255,8 @@ impl Coordinator {
         // The node has a bucket entry that wins over the proposal. Merge that entry and rebase the
         // change on it.
         if let ReplicaReply::Bucket(entry) = reply {
-            // If this node cannot store the entry, it will not confirm the next proposal either.
+            // Ignore errors: a node that cannot store the entry will not confirm the next proposal
+            // either.
             let _ = cx.merge_entry((*entry).clone());
             return self.retry_proposal(cx, id, *entry);
         }
@@ -282,10 +283,10 @@ impl Coordinator {
         };
         let response = change.quorum_failure(QuorumFailure::Unreachable);
         let begins_generation = change.proposed.version == 0;
-        // Give up after the last attempt, or if this change would start a generation with another
-        // keyspace or kind and a concurrent change has already started one. That generation may
-        // contain data, and must not be superseded. Either way the outcome is unknown, because some
-        // nodes may have accepted the last proposal.
+        // Give up after the last attempt. Also give up if a concurrent change has started a new
+        // generation that this change would supersede, because that generation may contain data. In
+        // both cases the outcome is unknown, because some nodes may have accepted the last
+        // proposal.
         if change.is_last_attempt() || (begins_generation && !change.action.drops_data()) {
             return self.finish(cx, id, response);
         }
@@ -385,7 +386,11 @@ impl Coordinator {
 
     /// Restarts or rejects a read that has encountered a newer generation of its bucket. Returns
     /// false if this node knows no newer generation.
-    pub(crate) fn retry_read(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    pub(crate) fn try_handle_newer_generation(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+    ) -> bool {
         let Some(read) = self.read_state(id) else {
             return false;
         };
@@ -397,8 +402,9 @@ impl Coordinator {
             origin: old.origin,
             ..cx.target(name, &old.key)
         };
-        // A write may depend on what its client read in the old generation, and a get was validated
-        // against the old kind and keyspace. The client can retry either.
+        // Reject a pre-read, because its write may depend on what the client read in the old
+        // generation. Reject a get if the kind or keyspace has changed, because it was validated
+        // against the old ones. The client can retry in both cases.
         let is_different =
             target.policy.kind != old.policy.kind || target.vnode.keyspace != old.vnode.keyspace;
         if read.purpose.parent_write().is_some() || is_different {

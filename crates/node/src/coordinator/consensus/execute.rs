@@ -253,7 +253,8 @@ impl Batch<'_> {
         let is_logged = !changes.is_empty();
         state.mark_written(written, now_ms);
         if only_reads && !is_logged {
-            let response = requests.response_to_write(cx, &state, state.requirements.return_body);
+            let response =
+                requests.build_write_response(cx, &state, state.requirements.return_body);
             return Ok(ExecutionResult::Response(response));
         }
         state.fencing_token = Some(self.term.append(changes, now_ms));
@@ -273,7 +274,8 @@ fn expiry_delta(
     if ranges.is_empty() {
         return Ok(None);
     }
-    // An expired value may hide older ones, which must not reappear.
+    // If the key has no visible value left, remove all its values. Otherwise, older values that the
+    // expired one was hiding would reappear.
     if !target
         .policy
         .rules()
@@ -301,7 +303,7 @@ fn respond_to_get(
     let purpose = decode_read_purpose(get, target)?;
     let now_ms = cx.replica.wall_clock().now_ms;
     let key_response =
-        requests.response_to_get(cx, target, &purpose, &get.options, view, now_ms)?;
+        requests.build_get_response(cx, target, &purpose, &get.options, view, now_ms)?;
     let response = Response::from(key_response);
     let Some(session) = session else {
         return Ok(response);

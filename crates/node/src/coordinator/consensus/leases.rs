@@ -44,8 +44,9 @@ struct Lease {
 pub(super) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
     by_use: BTreeSet<(Time, LeaseId)>,
-    /// The leases in order of expiry. Omits those that were looked up since their renewal, because
-    /// a competing client is waiting for them and must still find them after they expire.
+    /// The leases in order of expiry, for eviction. A lease that was looked up since its renewal is
+    /// omitted, because a competing client is waiting for it and must still find it once it has
+    /// expired.
     by_expiry: BTreeSet<(Time, LeaseId)>,
     /// The latest renewal time of any lease that was evicted before it expired.
     evicted_up_to: Time,
@@ -59,7 +60,8 @@ impl LeaseTable {
     }
 
     /// Returns the time from which a lease's age is measured. An unknown lease may have been
-    /// evicted, so its first lookup pins that time, and later evictions do not extend the lease.
+    /// evicted, so its first lookup records a start time for it. Later evictions then do not extend
+    /// the lease.
     pub(super) fn look_up(&mut self, id: LeaseId, duration: Duration, now: Time) -> Time {
         let known = self.leases.get(&id);
         let renewed_at = known.map_or(self.evicted_up_to, |lease| lease.renewed_at);

@@ -249,7 +249,8 @@ impl Proposer {
         let vnode = self.vnode;
         cx.check_may_propose(vnode)?;
         let quorum = cx.consensus_quorum(vnode)?;
-        // The random part keeps the ballot unique, even if this node has lost its last promise.
+        // The random `attempt` keeps the ballot unique, even if this node has lost its last
+        // promise.
         let ballot = Ballot {
             round: self.highest.max(cx.replica.promised(vnode)).round + 1,
             attempt: cx.rng.random(),
@@ -273,7 +274,7 @@ impl Proposer {
         let ballot = round.phase().ballot();
         let greatest = round.into_greatest_proposal();
         let term = self.term.as_mut();
-        if !term.is_some_and(|term| term.continue_with(ballot, &greatest)) {
+        if !term.is_some_and(|term| term.try_continue_with_ballot(ballot, &greatest)) {
             if self
                 .term
                 .as_ref()
@@ -305,7 +306,7 @@ impl Proposer {
         };
         self.is_caught_up = self.is_caught_up || cx.has_caught_up(self.vnode, term.began());
         for id in self.arrived.drain(..) {
-            if !requests.begin_catch_up_reads(cx, id, term.id(), self.is_caught_up) {
+            if !requests.try_begin_catch_up_reads(cx, id, term.id(), self.is_caught_up) {
                 self.ready.push_back(id);
             }
         }
@@ -417,7 +418,7 @@ impl Proposer {
         }
         let mut requeued: Vec<_> = term
             .waiting()
-            .filter(|id| requests.reset_after_term(cx, *id))
+            .filter(|id| requests.try_reset_after_term(cx, *id))
             .chain(self.ready.drain(..))
             .collect();
         requeued.append(&mut self.arrived);

@@ -122,7 +122,7 @@ impl Coordinator {
 
     /// Starts quorum reads of a request's keys if it needs them, at most once per proposer term.
     /// Returns whether any were started.
-    pub(super) fn begin_catch_up_reads(
+    pub(super) fn try_begin_catch_up_reads(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
@@ -201,7 +201,7 @@ impl Coordinator {
 
     /// Resets a request after the term that executed it has ended. A write that was already logged
     /// fails with an unknown outcome instead. Returns whether the request must be re-executed.
-    pub(super) fn reset_after_term(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    pub(super) fn try_reset_after_term(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(state) = self.consensus_state_mut(id) else {
             return false;
         };
@@ -223,7 +223,7 @@ impl Coordinator {
             })
         {
             state.rejected_for = Some(QuorumFailureCause::BucketDropped);
-            if self.reset_after_term(cx, id) {
+            if self.try_reset_after_term(cx, id) {
                 self.finish(cx, id, Response::Rejected(rejection));
             }
         }
@@ -290,13 +290,14 @@ impl Coordinator {
 /// Merges the result of a quorum read into this node's record.
 ///
 /// # Errors
-/// If the replica rejects a value that it stored before. A missing-value check then determines
-/// whether the value was deleted or lost.
+/// Fails if the replica does not accept a value because it stored and lost or deleted that value
+/// earlier. A missing-value check then determines whether it was deleted or lost.
 fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result<(), Rejection> {
     let vnode = target.vnode;
     let bucket = target.id;
     let key = target.key_bytes();
-    // If the vnode has moved or the bucket was dropped, the request is rejected when it executes.
+    // Skip the merge if the vnode has moved or the bucket was dropped. The request is then rejected
+    // when it executes.
     if read.is_empty() || !cx.is_replica(vnode) || !cx.is_accessible(bucket, vnode.keyspace) {
         return Ok(());
     }

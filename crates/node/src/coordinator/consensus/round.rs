@@ -22,7 +22,7 @@ const AFTER_SILENCE: Backoff = Backoff::from_millis(400, 1_000);
 /// each retransmission, to avoid congesting slower links.
 const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
 
-/// The factor by which the transfer timeout of a large Paxos log grows after each timeout. The
+/// The factor by which the transfer timeout of a large Paxos log grows each time it expires. The
 /// longest resulting timeout suits a 1 KB/s link. With a factor of 2, a round would transmit the
 /// log five times on a 5 KB/s link.
 const SILENCE_FACTOR: u32 = 10;

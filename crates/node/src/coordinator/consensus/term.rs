@@ -57,7 +57,7 @@ impl Term {
 
     /// Continues the term under a new ballot, if no other proposer has had a proposal accepted in
     /// between (rule L3). `greatest` is the greatest proposal in the promises for that ballot.
-    pub(super) fn continue_with(&mut self, ballot: Ballot, greatest: &Proposal) -> bool {
+    pub(super) fn try_continue_with_ballot(&mut self, ballot: Ballot, greatest: &Proposal) -> bool {
         let continues = greatest.ballot == self.proposal.ballot;
         if continues {
             self.proposal.ballot = ballot;
@@ -77,8 +77,8 @@ impl Term {
         self.proposal.ballot
     }
 
-    /// The next sequence number, which is also the next fencing token (rule L14). The wall clock is
-    /// its lower bound, so that tokens also rise across a restore.
+    /// Returns the next sequence number, which is also the next fencing token (rule L14). It is
+    /// never less than the wall-clock time, so that tokens keep increasing after a restore.
     pub(super) fn next_sequence(&self, now_ms: u64) -> u64 {
         (self.proposal.sequence + 1).max(now_ms * 1_000)
     }

@@ -37,7 +37,7 @@ impl Coordinator {
         if request.wants_explanation()
             && let Some((bucket, key)) = request.target()
         {
-            // This explanation is needed only if no other node responds. A response from another
+            // Start a local explanation in case no other node responds. A response from another
             // node contains its own explanation.
             let target = cx.target(bucket, key);
             request_cx.explain_log = Some(Box::new(ExplainLog::for_request(
@@ -55,12 +55,12 @@ impl Coordinator {
         if is_read {
             self.hedging.deposit(&cx.config.limits);
         }
-        self.send_to_next_coordinator(cx, id);
+        self.try_next_coordinator(cx, id);
         Ok(())
     }
 
     /// Sends a forwarded request to its next candidate. Returns whether there was one.
-    pub(crate) fn send_to_next_coordinator(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    pub(crate) fn try_next_coordinator(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let now = cx.now;
         let Some(state) = self.requests.get_mut(&id) else {
             return false;
@@ -72,8 +72,8 @@ impl Coordinator {
             forward.next_candidate(|state| failover_candidates(cx, &state.request, state.routing))
         {
             if node == cx.config.me {
-                // A request that this node coordinates itself can no longer fail over, so check
-                // first whether this node should decline to propose it.
+                // Check whether this node should decline to propose the request before it
+                // coordinates it, because the request cannot fail over afterwards.
                 if forward.may_decline()
                     && let Some((bucket, key)) = forward.request.target()
                     && let Err(rejection @ (Rejection::Recovering(_) | Rejection::ClockSkew(_))) =
@@ -108,7 +108,7 @@ impl Coordinator {
             // node's new response.
             let state = self.remove_request(cx, id).expect("the request exists");
             let id = self.start(cx, state.request_cx, state.kind);
-            return self.send_to_next_coordinator(cx, id);
+            return self.try_next_coordinator(cx, id);
         }
         self.on_no_candidate(cx, id);
         false
@@ -125,7 +125,8 @@ impl Coordinator {
             rejection,
             Some(Response::Rejected(Rejection::LayoutMismatch { .. }))
         );
-        // A candidate reported a different layout, which may contain reachable replicas.
+        // If a candidate reported a different layout, wait for that layout, because it may contain
+        // reachable replicas.
         if let Some(node) = forward.has_other_layout
             && (is_wrong_layout || cx.is_up(node))
         {
@@ -216,7 +217,7 @@ impl Coordinator {
             ForwardAction::Respond(response) => self.finish(cx, id, response),
             ForwardAction::KeepWaiting => {}
             ForwardAction::TryNext => {
-                if self.send_to_next_coordinator(cx, id) {
+                if self.try_next_coordinator(cx, id) {
                     cx.emit(Event::ForwardRetried);
                 }
             }

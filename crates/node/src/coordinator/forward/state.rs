@@ -19,9 +19,9 @@ pub(crate) struct ForwardState {
     candidates: Vec<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
     rejected: Vec<NodeId>,
-    /// The nodes whose rejection may only mean that they are backing off after a Paxos duel.
+    /// The nodes that rejected the request, possibly just to back off after a Paxos duel.
     backed_off: Vec<NodeId>,
-    /// The nodes that may only have declined to propose because of clock skew.
+    /// The nodes that rejected the request for clock skew. They may still act as a last resort.
     skewed: Vec<NodeId>,
     /// The latest candidate's rejection, which is returned to the client if no other candidate
     /// remains.
@@ -97,7 +97,7 @@ impl ForwardState {
 
     /// Replaces the candidates with the nodes that can coordinate the request in the current
     /// layouts. Returns whether the request may be forwarded once more.
-    pub(crate) fn retry(&mut self, candidates: Vec<NodeId>, attempts_max: u32) -> bool {
+    pub(crate) fn try_restart(&mut self, candidates: Vec<NodeId>, attempts_max: u32) -> bool {
         self.attempts += 1;
         self.wrong_layout = false;
         self.has_other_layout = None;
@@ -207,8 +207,8 @@ impl ForwardState {
     /// for the other.
     pub(crate) fn on_response(&mut self, node: NodeId, response: Response) -> ForwardAction {
         let has_two_coordinators = self.at.is_some() && self.hedge.is_some();
-        // An overloaded node sheds only some exclusive writes. Failing these over would let
-        // conflicting writes succeed on two nodes.
+        // Do not fail over an exclusive write from an overloaded owner. The owner still accepts
+        // other exclusive writes, so conflicting writes could succeed on two nodes.
         let is_final =
             self.routing.needs_owner && extract_rejection(&response) == Some(Rejection::Overloaded);
         let may_continue = !is_final

@@ -32,16 +32,16 @@ use crate::time::Time;
 /// merged and encoded in one event loop iteration, which delays those requests.
 const BUSY_PAGE_BYTES_MAX: usize = 512 << 10;
 
-/// A listing restarts with a higher scan limit only if its remaining time exceeds its elapsed time
-/// by this factor.
+/// A listing restarts with a higher scan limit only if its remaining time is more than this
+/// multiple of its elapsed time.
 const WIDENING_TIME_FACTOR: u32 = 8;
 
 impl Coordinator {
     // ---- The coordinator ----
 
     /// Starts a listing. Listings are never forwarded, because no node has all keys of a bucket.
-    /// `change` is set if the listing checks that a bucket is empty before that bucket change, and
-    /// is `None` for a client's listing.
+    /// `change` is the pending bucket change if this listing is its emptiness check, and `None` for
+    /// a client's listing.
     pub(crate) fn begin_list(
         &mut self,
         cx: &mut NodeContext,
@@ -187,8 +187,8 @@ impl Coordinator {
             Ok(repairs) => repairs,
             Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
         };
-        // After a drop, the response would contain values of the old generation with contexts for
-        // the new one.
+        // Reject the listing if the bucket was dropped meanwhile. Otherwise, the response would
+        // pair values of the old generation with contexts for the new one.
         let stale = match SupersededGenerations::parse_name(&bucket) {
             Some(_) => cx.buckets.dropped_bucket_rejection(bucket_id, keyspace),
             None => cx.buckets.stale_bucket_rejection(bucket_id, keyspace),
@@ -242,7 +242,7 @@ impl Coordinator {
         for (id, scan) in scans {
             self.scans.remove(&id);
             if scan.node == cx.config.me {
-                cx.forget_own_job(id);
+                cx.cancel_local_job(id);
             }
         }
     }
@@ -296,7 +296,7 @@ impl Coordinator {
             let scan_id = cx.fresh_id();
             list.register_scan(scan_id, node_scan);
             if node != me && !cx.is_up(node) {
-                list.on_scan_result(scan_id, None);
+                list.try_record_scan_result(scan_id, None);
                 continue;
             }
             self.scans.insert(scan_id, id);
@@ -325,7 +325,7 @@ impl Coordinator {
         self.scans.remove(&scan);
         let is_lost = !matches!(reply, Some(ReplicaReply::Scanned(_)));
         let list = self.list_state_mut(id);
-        if list.is_some_and(|list| list.on_scan_result(scan, reply)) {
+        if list.is_some_and(|list| list.try_record_scan_result(scan, reply)) {
             if is_lost {
                 cx.emit(Event::ListReplicaLost);
             }
@@ -393,7 +393,8 @@ impl Coordinator {
         });
         if let Err(rejection) = result {
             if let (Waiter::Peer(from, _), Rejection::Malformed(_)) = (waiter, &rejection) {
-                // The sender may know a bucket that this node does not know yet.
+                // Fetch the sender's bucket table, because the scan may refer to a bucket that this
+                // node has not learned of.
                 cx.request_bucket_table(from);
             }
             cx.reply(waiter, rejected(rejection));
@@ -432,9 +433,9 @@ impl Coordinator {
                     partition.0
                 )));
             }
-            // The first scan ignores keys marked as corrupt. With `r` above 1, other replicas are
-            // queried too, and if they disagree the rescan rejects such keys. With `r=1`, a listing
-            // may miss keys anyway.
+            // Only a rescan checks for keys marked as corrupt. With `r` above 1, a corrupt key
+            // makes the replicas disagree, which triggers that rescan. With `r=1`, a listing may
+            // miss keys anyway.
             cx.replica.check(Permission::for_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {
                 cx.replica.check_range(vnode, scan)?;

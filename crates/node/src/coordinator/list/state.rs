@@ -37,8 +37,8 @@ use crate::replica::read::scan::{KeyRange, NO_VALUE};
 use crate::replica::units::page_bytes;
 use crate::small_map::SmallMap;
 
-/// The maximum number of rescans per partition. If new keys keep appearing, the page includes them
-/// even though one may have been deleted.
+/// The maximum number of rescans per partition. If new keys still appear after that, the page
+/// includes them, although some may have been deleted.
 const RESCANS_MAX: u32 = 4;
 
 /// One partition of a listing.
@@ -115,9 +115,9 @@ impl PartitionScan {
         )
     }
 
-    /// Whether these pages differ in keys that have appeared since the last scan. A replica that
-    /// lacks such a key may have its tombstone.
-    fn differ_in_new_keys(&self, pages: &[ReplicaPage]) -> bool {
+    /// Whether the replicas' `pages` disagree about a key that has appeared since the last scan. A
+    /// replica that lacks such a key may have its tombstone.
+    fn pages_differ_in_new_keys(&self, pages: &[ReplicaPage]) -> bool {
         let known: BTreeSet<&Bytes> = self.disputed.iter().flatten().collect();
         let mut new_keys_per_page = pages.iter().map(|page| {
             let keys = page.scanned.entries.iter().map(|entry| &entry.key);
@@ -330,7 +330,11 @@ impl ListState {
 
     /// Records a scan result. `reply` is `None` if the node disconnected. Returns whether the
     /// listing was waiting for this scan.
-    pub(crate) fn on_scan_result(&mut self, scan: RequestId, reply: Option<ReplicaReply>) -> bool {
+    pub(crate) fn try_record_scan_result(
+        &mut self,
+        scan: RequestId,
+        reply: Option<ReplicaReply>,
+    ) -> bool {
         let Some(scan) = self.scans.remove(&scan) else {
             return false;
         };
@@ -446,7 +450,8 @@ impl ListState {
             {
                 break horizon;
             }
-            // Keys with a mismatch may be deleted, so they count only against the scan limit.
+            // Keys on which replicas disagree may turn out to be deleted, so count them against the
+            // scan limit but not the page limit.
             let is_full = keys.len() - mismatches >= self.query.list.limit as usize
                 || keys.len() >= self.scan_limit() as usize;
             if is_full || bytes >= self.query.bytes_max {
@@ -545,7 +550,7 @@ impl ListState {
         let mut settled = BTreeSet::new();
         for (index, mut pages) in parts {
             let part = &self.parts[index];
-            if part.rescans < RESCANS_MAX && part.differ_in_new_keys(&pages) {
+            if part.rescans < RESCANS_MAX && part.pages_differ_in_new_keys(&pages) {
                 for ReplicaPage { scanned, .. } in &mut pages {
                     scanned.entries.retain(|entry| entry.digest != NO_VALUE);
                 }

@@ -16,7 +16,7 @@ use crate::coordinator::locality::Locality;
 use crate::coordinator::ownership::required_ownership;
 use crate::coordinator::paths::owner;
 use crate::coordinator::paths::owner_selection::{self, OwnerSelectionCriteria};
-use crate::coordinator::prefetch::wait_for_records;
+use crate::coordinator::prefetch::prefetch_condition_for_records;
 use crate::coordinator::requirements::QuorumRequirements;
 
 impl Coordinator {
@@ -56,7 +56,7 @@ impl Coordinator {
                 cx.check_should_propose(req.target.vnode)?;
             }
         }
-        if let Some(wait) = wait_for_records(cx, &req) {
+        if let Some(wait) = prefetch_condition_for_records(cx, &req) {
             return self.park(cx, req, wait);
         }
         let ownership = Some(required_ownership(&req.target));

@@ -16,7 +16,7 @@ use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
 use crate::coordinator::ownership::required_ownership;
 use crate::coordinator::paths::{owner_selection, quorum};
-use crate::coordinator::prefetch::wait_for_write;
+use crate::coordinator::prefetch::prefetch_condition_for_write;
 use crate::coordinator::reservations::ReservationDecision;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::write::plan::ReadBeforeWrite;
@@ -39,7 +39,8 @@ impl Coordinator {
                 self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
             }
             Destination::NoReplica => {
-                // Right after this node starts, the owner may be up but not connected yet.
+                // Do not coordinate as a fallback if a replica may connect soon. Right after this
+                // node starts, the owner may be up but not yet connected.
                 if locality
                     .nodes(cx, &req.target)
                     .any(|node| cx.may_connect_soon(node))
@@ -56,7 +57,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         mut req: KeyRequest,
     ) -> Result<(), Rejection> {
-        if let Some(wait) = wait_for_write(cx, &req) {
+        if let Some(wait) = prefetch_condition_for_write(cx, &req) {
             return self.park(cx, req, wait);
         }
         if !req.target.policy.local_conditions {
@@ -127,14 +128,15 @@ fn read_before_commands(
     target: &KeyTarget,
     key: &KeyMutation,
 ) -> ReadBeforeWrite {
-    // Read-only commands are not replicated, so only a quorum read would reveal the writes of a
-    // second owner that this node cannot reach.
+    // If a replica in this region is unreachable, it may be acting as a second owner. Read-only
+    // commands are not replicated, so they need a quorum read to see that owner's writes.
     let may_be_stale = cx.may_miss_exclusive_writes(target)
         || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
     if !is_blind(key) && (may_be_stale || !cx.has_readable_replica(target.vnode)) {
         ReadBeforeWrite::Required
     } else if may_be_stale {
-        // Without a read, a blind write can lose to an earlier one that this node has missed.
+        // Try to read before a blind write, because it could otherwise lose to an earlier write
+        // that this node has missed.
         ReadBeforeWrite::BestEffort
     } else {
         ReadBeforeWrite::Skip

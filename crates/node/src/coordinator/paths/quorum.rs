@@ -15,7 +15,7 @@ use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
 use crate::coordinator::operations::decode_read_purpose;
 use crate::coordinator::paths::collection_reads;
-use crate::coordinator::prefetch::wait_for_write;
+use crate::coordinator::prefetch::prefetch_condition_for_write;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
 use crate::permissions::Permission;
@@ -35,7 +35,7 @@ impl Coordinator {
             candidates(cx, &req.request, &req.target, locality)
         })? {
             Destination::Local => {
-                if let Some(wait) = wait_for_write(cx, &req) {
+                if let Some(wait) = prefetch_condition_for_write(cx, &req) {
                     self.park(cx, req, wait)
                 } else if let Some(owner) = collection_reads::owner_for_read(cx, &req) {
                     let nodes = vec![owner, cx.config.me];
@@ -90,7 +90,7 @@ impl Coordinator {
             return Err(cx.no_replica_reachable(locality.nodes(cx, &req.target)));
         }
         cx.check(permission_to_coordinate(req.target.id))?;
-        if let Some(wait) = wait_for_write(cx, &req) {
+        if let Some(wait) = prefetch_condition_for_write(cx, &req) {
             return self.park(cx, req, wait);
         }
         cx.emit(Event::FallbackCoordinated);
@@ -179,8 +179,8 @@ pub(super) fn candidates(
     nodes
 }
 
-/// Whether this node has a synchronized bucket table, disk capacity for a write, and a complete
-/// vnode if the response includes the stored value.
+/// Whether this node can serve the request itself. Its bucket table must be synchronized. A write
+/// also needs disk space, and a response that includes the stored value needs a complete vnode.
 fn can_serve_locally(cx: &NodeContext, request: &Request, target: &KeyTarget) -> bool {
     let returns_body = request.options().is_some_and(|options| options.return_body);
     cx.may(permission_to_coordinate(target.id))
@@ -188,7 +188,8 @@ fn can_serve_locally(cx: &NodeContext, request: &Request, target: &KeyTarget) ->
         && (!returns_body || cx.replica.may(Permission::ServeQuorumReads, target.vnode))
 }
 
-/// Whether `node` is healthy while this node is not, or while this node's disk lags behind it.
+/// Whether `node` is a better coordinator than this node: `node` is healthy, and this node is
+/// either unhealthy or has a disk that lags behind that of `node`.
 fn is_healthier(cx: &NodeContext, request: &Request, node: NodeId) -> bool {
     let lags = request.is_write() && cx.lags_behind(node);
     (lags || cx.health.avoids(cx.config.me)) && cx.is_up(node) && !cx.health.avoids(node)

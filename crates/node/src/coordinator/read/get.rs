@@ -71,8 +71,8 @@ impl Coordinator {
             let Some((request_cx, read)) = self.read_request_mut(id) else {
                 return;
             };
-            // An incomplete replica cannot rely on its cached record, so its write needs the values
-            // from the read.
+            // Discard the cached result of a pre-read if the local replica is incomplete. The write
+            // then needs the values from the other replicas.
             if read.purpose.parent_write().is_some() && !cx.has_readable_replica(read.target.vnode)
             {
                 read.speculative = None;
@@ -105,7 +105,8 @@ impl Coordinator {
             }
             QuorumState::Unreachable => {
                 let response = read.quorum_failure(QuorumFailure::Unreachable);
-                if !self.retry_read(cx, id) && !self.try_wait_for_reconnect(cx, id) {
+                if !self.try_handle_newer_generation(cx, id) && !self.try_wait_for_reconnect(cx, id)
+                {
                     self.finish(cx, id, response);
                 }
             }
@@ -305,7 +306,7 @@ impl Coordinator {
         if let Some(session) = session {
             outcome.record = Cow::Owned(session.without_removed(&outcome.record));
         }
-        let key_response = self.response_to_read(cx, &read, &outcome.record, now_ms);
+        let key_response = self.build_read_response(cx, &read, &outcome.record, now_ms);
         let mut response = key_response.map_or_else(Response::Rejected, Response::from);
         slow_log_entry.report(&response, cx);
         if let Some(session) = session
@@ -319,7 +320,7 @@ impl Coordinator {
     }
 }
 
-/// Computes the result of a read from the record cache, if its purpose allows that.
+/// Precomputes a read's result from the record cache, if the read's purpose allows it.
 fn speculative_replies(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplies> {
     let target = &read.target;
     let key = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
@@ -343,8 +344,8 @@ fn speculative_replies(cx: &mut NodeContext, read: &ReadState) -> Option<Specula
     }
 }
 
-/// Loads the local record for the pre-read of a collection, which would otherwise transfer all its
-/// items from each replica.
+/// Loads the local record for the pre-read of a collection. Without it, every replica would have to
+/// send all items of the collection.
 fn load_local_copy(cx: &mut NodeContext, read: &ReadState) -> Option<LocalCopy> {
     let target = &read.target;
     if !matches!(read.purpose, ReadPurpose::Write(_))

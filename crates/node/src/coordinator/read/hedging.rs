@@ -103,7 +103,7 @@ impl Coordinator {
         let request_cx = &self.requests[&id].request_cx;
         let timeout = cx.config.limits.read_escalation_timeout;
         let escalates_at = request_cx.began.after(timeout);
-        let may_hedge = !read.is_hedged() && !read.untried_candidates().is_empty();
+        let may_hedge = !read.is_hedging_finished() && !read.untried_candidates().is_empty();
         let (due_at, timer) = match overdue {
             Some(at) if may_hedge && at < escalates_at => (at, Timer::Hedge),
             Some(at) => (at.max(escalates_at), Timer::Escalation),
@@ -208,9 +208,9 @@ impl Coordinator {
         let overdue = forward
             .sent_at
             .after(cx.overdue_after(coordinator, forward.rpc_kind()));
-        // If this replica forwarded the read only because it prefers the write owner, it
-        // coordinates the read itself instead of hedging. It waits longer than for a hedge, because
-        // a digest mismatch would add to the owner's load.
+        // If this node is a replica that forwarded the read to the write owner by preference, it
+        // coordinates the read itself instead of hedging. Use a longer timeout in that case,
+        // because a digest mismatch would add to the owner's load.
         let me = cx.config.me;
         let is_optional = forward.untried_candidates() == [me]
             && cx.may(Permission::Coordinate)

@@ -113,7 +113,10 @@ impl Coordinator {
         }
         let id = cx.fresh_id();
         let limits = &cx.config.limits;
-        if !self.repairs.begin(cx.now, id, to, merge.bytes(), limits) {
+        if !self
+            .repairs
+            .try_admit(cx.now, id, to, merge.bytes(), limits)
+        {
             cx.emit(Event::RepairDropped);
             return false;
         }
@@ -151,7 +154,7 @@ impl Coordinator {
 
 impl ReadRepairQueue {
     /// Returns whether a repair of this size may be sent now, and if so counts it as in flight.
-    pub(crate) fn begin(
+    pub(crate) fn try_admit(
         &mut self,
         now: Time,
         id: RequestId,
@@ -181,8 +184,8 @@ impl ReadRepairQueue {
             .is_some_and(|expires_at| *expires_at > now)
     }
 
-    /// Handles a reply. Returns whether it belongs to a repair.
-    pub(crate) fn on_reply(&mut self, id: RequestId, from: NodeId) -> bool {
+    /// Removes the in-flight repair that this reply answers. Returns whether there was one.
+    pub(crate) fn remove_in_flight(&mut self, id: RequestId, from: NodeId) -> bool {
         let sent = self.sent.get_mut(&from);
         sent.is_some_and(|sent| sent.remove(&id).is_some())
     }
@@ -212,15 +215,18 @@ mod tests {
         let limits = limits(2, 1 << 30);
         let now = Time(0);
         let begin = |repairs: &mut ReadRepairQueue, now, id, to| {
-            repairs.begin(now, RequestId(id), NodeId(to), 1, &limits)
+            repairs.try_admit(now, RequestId(id), NodeId(to), 1, &limits)
         };
         assert!(begin(&mut repairs, now, 1, 1));
         assert!(begin(&mut repairs, now, 2, 1));
         assert!(!begin(&mut repairs, now, 3, 1));
         assert!(begin(&mut repairs, now, 4, 2), "another replica");
-        assert!(!repairs.on_reply(RequestId(1), NodeId(2)), "not its own");
-        assert!(repairs.on_reply(RequestId(1), NodeId(1)));
-        assert!(!repairs.on_reply(RequestId(1), NodeId(1)));
+        assert!(
+            !repairs.remove_in_flight(RequestId(1), NodeId(2)),
+            "not its own"
+        );
+        assert!(repairs.remove_in_flight(RequestId(1), NodeId(1)));
+        assert!(!repairs.remove_in_flight(RequestId(1), NodeId(1)));
         assert!(begin(&mut repairs, now, 5, 1));
         assert!(!begin(&mut repairs, now, 6, 1));
         // Unanswered repairs stop counting after a timeout, and repairs to a lost node immediately.
@@ -239,7 +245,7 @@ mod tests {
         let mut sent = 0;
         for ms in 0..10_000 {
             let id = RequestId(ms);
-            if repairs.begin(Time(ms * 1_000), id, NodeId(ms % 3), 100, &limits) {
+            if repairs.try_admit(Time(ms * 1_000), id, NodeId(ms % 3), 100, &limits) {
                 sent += 100;
             }
         }

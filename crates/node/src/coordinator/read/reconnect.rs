@@ -93,7 +93,7 @@ impl Coordinator {
                 }
                 Some(RequestKind::Forward(forward)) => {
                     let was_blocked = forward.on_reconnect(node);
-                    if was_blocked && self.send_to_next_coordinator(cx, id) {
+                    if was_blocked && self.try_next_coordinator(cx, id) {
                         cx.emit(Event::ReadResumedAfterReconnect);
                     }
                 }

@@ -10,9 +10,9 @@ use crate::coordinator::Coordinator;
 use crate::permissions::Permission;
 
 impl Coordinator {
-    /// Sends a replica the CRDT items that it lacks: with the write, if that is still in flight,
-    /// and otherwise as a read repair. Without these items, the replica would reject later trimmed
-    /// deltas.
+    /// Sends a replica the CRDT items that it lacks, so that it can merge later trimmed deltas. If
+    /// the write is still in flight, the items are sent with it. Otherwise, they are sent as a read
+    /// repair.
     pub(crate) fn on_missing_dependencies(
         &mut self,
         cx: &mut NodeContext,
@@ -27,8 +27,8 @@ impl Coordinator {
         } else if !self.repairs.is_repairing(cx.now, from, reply.vnode)
             && let Some(repair) = build_missing_items_repair(cx, reply, &present)
         {
-            // Send the repair immediately, even in a bucket with key groups. During the usual
-            // delay, the counter's next chunk of operation ids may be sealed.
+            // Skip the repair delay for buckets with key groups. The counter could seal its next
+            // chunk of operation ids during that delay.
             self.send_read_repair(cx, from, repair, false, None);
         }
     }

@@ -80,7 +80,8 @@ impl KeyWritePlan {
         };
         let write = quorate_crdt::Write { action, context };
         if kind.needs_time() && cx.replica.wall_clock().now_ms == 0 {
-            // The wall clock is unknown only right after startup.
+            // Reject with a retryable error, because the wall clock is unknown only right after
+            // startup.
             return Err(Rejection::Overloaded);
         }
         let condition = condition.or_else(|| implied_condition(&target, &write));
@@ -294,7 +295,7 @@ fn to_crdt_action(
     if let Some(kind) = operations.first().and_then(Operation::required_bucket_kind)
         && !target.policy.values.has_commands
     {
-        // The bucket may be new and not yet known to this node.
+        // Report the bucket as not found, because it may be new and still unknown to this node.
         let reason = format!("bucket not found: '{}' of kind {kind}", target.bucket);
         return Err(Rejection::NotFound(MissingResource::Other(reason)));
     }
@@ -386,7 +387,7 @@ pub(crate) fn check_group<'a>(
         }
         let placement_properties = |target: &KeyTarget| {
             let policy = &target.policy;
-            // The placement of a hash tag also depends on the bucket name.
+            // Compare the bucket name too if it affects the placement, as it does for hash tags.
             let bucket = policy
                 .grouping
                 .partition_key(&target.bucket, "")

@@ -175,8 +175,9 @@ impl Coordinator {
             let plan = &write_plan.keys[index].plan;
             let purpose = if plan.write.reads_only_for_bounds() {
                 ReadPurpose::Bounds(id)
-            } else if is_single_key && plan.needs_only_fresh_copy() {
-                // With several keys, the local replica could become incomplete during other reads.
+            } else if is_single_key && plan.needs_only_freshness_check() {
+                // Limit freshness checks to single-key writes. With several keys, the local replica
+                // could become incomplete while the other keys are read.
                 ReadPurpose::FreshnessCheck(id)
             } else {
                 ReadPurpose::Write(id)
@@ -210,7 +211,7 @@ impl Coordinator {
         else {
             return;
         };
-        match self.response_if_no_op(cx, &state.write_plan) {
+        match self.build_response_if_no_op(cx, &state.write_plan) {
             Ok(None) => {}
             Ok(Some(response)) => return self.finish(cx, id, response),
             Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
@@ -225,7 +226,7 @@ impl Coordinator {
         request_cx.began = cx.now;
         let mut write_plan = prepared.write_plan;
         for key in &mut write_plan.keys {
-            // The layouts may have changed during the reads.
+            // Refresh the target, because the layouts may have changed during the reads.
             if let Some(target) = cx.updated_target(&key.target) {
                 key.target = target;
             }
@@ -257,7 +258,10 @@ impl Coordinator {
         let key = &mut state.write_plan.keys[index];
         let now_ms = cx.replica.wall_clock().now_ms;
         match found {
-            Ok(found) if !found.has_primary && !key.plan.accepts_hints(&found.record, now_ms) => {
+            Ok(found)
+                if !found.has_primary
+                    && !key.plan.can_proceed_with_only_hints(&found.record, now_ms) =>
+            {
                 let rejection = cx.no_primary_rejection(&key.target);
                 return self.finish(cx, id, Response::Rejected(rejection));
             }
@@ -276,7 +280,7 @@ impl Coordinator {
                 key.read_holders = holders;
                 key.plan.replicas_agree = replicas_agree;
                 if let Some(session) = &mut state.write_plan.session {
-                    Arc::make_mut(session).note_hints_on(hint_holders);
+                    Arc::make_mut(session).add_hint_holders(hint_holders);
                 }
             }
             Err(response) if key.read_before_write == ReadBeforeWrite::Required => {
@@ -290,9 +294,9 @@ impl Coordinator {
     /// Returns the response if the pre-reads show that the write is a no-op, and `None` otherwise.
     ///
     /// # Errors
-    /// If a condition already fails. This is checked here because a write creates its bucket, which
-    /// a rejected write must not do.
-    fn response_if_no_op(
+    /// Fails if the pre-reads show that a condition does not hold. This is checked before the write
+    /// starts, because starting it would create its bucket.
+    fn build_response_if_no_op(
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,
@@ -321,7 +325,7 @@ impl Coordinator {
         let responses = write_plan
             .keys
             .iter()
-            .map(|key| self.no_op_key_response(cx, write_plan, key));
+            .map(|key| self.build_no_op_key_response(cx, write_plan, key));
         let response = Response::Keys(responses.collect::<Result<_, Rejection>>()?);
         let Some(session) = &write_plan.session else {
             return Ok(Some(response));
@@ -339,7 +343,7 @@ impl Coordinator {
     }
 
     /// The response to a write that is a no-op for this key.
-    fn no_op_key_response(
+    fn build_no_op_key_response(
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,

@@ -164,7 +164,7 @@ impl Coordinator {
         let response = match write.quorum_state(me) {
             QuorumState::Reached if write.is_stale(&cx.buckets) => write.dropped_bucket_response(),
             QuorumState::Reached if write.awaits_local_copy(me) => return,
-            QuorumState::Reached => self.response_to_write(cx, write, write.returns_values(me)),
+            QuorumState::Reached => self.build_write_response(cx, write, write.returns_values(me)),
             QuorumState::Unreachable if !write.withheld_hints.is_empty() => {
                 return self.release_hints(cx, id);
             }
@@ -178,7 +178,7 @@ impl Coordinator {
     /// Step 5. Sends a hint to the next fallback, because the primary or fallback `failed` will not
     /// store the write. `handoff` delivers the hint when the primary is back.
     pub(super) fn request_hint(&mut self, cx: &mut NodeContext, id: RequestId, failed: NodeId) {
-        if !self.withhold_hint(cx, id, failed) {
+        if !self.try_withhold_hint(cx, id, failed) {
             self.store_hint_for(cx, id, failed);
         }
     }

@@ -42,8 +42,8 @@ impl Coordinator {
             {
                 return self.resend_write_later(cx, id, from);
             }
-            // A replica that is being rebuilt verifies old chunks of operation ids before it
-            // accepts them.
+            // Retry later, because a replica that is being rebuilt must verify the resent chunks of
+            // operation ids before it accepts them.
             Rejection::Recovering(_) if is_primary && write.has_resent_chunks(from) => {
                 return self.resend_write_later(cx, id, from);
             }
@@ -113,8 +113,9 @@ impl Coordinator {
         }
     }
 
-    /// Schedules a retry after a bootstrapping replica rejects a write. The write includes pre-read
-    /// values that the replica is about to copy, and is accepted once it has checked them.
+    /// Schedules a retry after a bootstrapping replica rejects a write. The write includes values
+    /// from its pre-read that the replica has not copied yet, and the replica accepts it only after
+    /// checking those values.
     fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
         if let Some(write) = self.write_state_mut(id) {
             write.on_wrong_layout(node);

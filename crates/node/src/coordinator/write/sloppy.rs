@@ -79,9 +79,9 @@ pub(super) fn next_fallback(
 }
 
 impl Coordinator {
-    /// Registers this node as a fallback of a write that it coordinates. Returns the primaries for
-    /// which it stores hints: all unreachable ones, unless its region may no longer store the
-    /// bucket. Its acknowledgement counts for only one of them.
+    /// Registers this node as a fallback for a write that it coordinates. Returns the primaries for
+    /// which it stores hints: all unreachable primaries, or none if this region may no longer store
+    /// the bucket. This node's acknowledgement counts for only one primary.
     pub(super) fn act_as_fallback(
         &mut self,
         cx: &NodeContext,
@@ -125,7 +125,7 @@ impl Coordinator {
     /// Withholds a large hint until the quorum needs it, and returns whether it did. The hint for
     /// an increment of a busy counter contains all its recent operation ids, and a fallback cannot
     /// store that many bytes at the write rate (decision 65).
-    pub(super) fn withhold_hint(
+    pub(super) fn try_withhold_hint(
         &mut self,
         cx: &NodeContext,
         id: RequestId,

@@ -78,9 +78,8 @@ pub(crate) struct WriteState {
     pub(crate) relays: RelayAssignments,
     /// When to retry the replicas that rejected the write temporarily.
     pub(crate) resend_at: Option<Time>,
-    /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
-    /// being replicas. Their acknowledgements do not count. See
-    /// [`WriteState::mark_promoted_replicas`].
+    /// Nodes that became replicas during this write, after an earlier role as a fallback or former
+    /// replica. Their acknowledgements do not count. See [`WriteState::mark_promoted_replicas`].
     promoted: BTreeSet<NodeId>,
     /// Nodes that were contacted as replicas, and then stopped being replicas.
     left: BTreeSet<NodeId>,
@@ -177,7 +176,8 @@ impl WriteState {
     /// probe.
     pub(crate) fn add_recipient(&mut self, node: NodeId, is_lag_probe: bool) -> Route {
         let forward_to: Vec<_> = self.relays.relayed_by(node).collect();
-        // The replicas behind a relay acknowledge only if the relay does.
+        // Request an acknowledgement if this node or any replica that it relays to counts towards a
+        // quorum, because relayed replicas acknowledge only if their relay does.
         let needs_ack = |node: &NodeId| self.requirements.needs_ack_from(*node);
         let is_awaited = needs_ack(&node) || forward_to.iter().any(needs_ack);
         self.mark_sent(node);
@@ -216,8 +216,9 @@ impl WriteState {
         self.relays.remove(node) && !self.acks.contains_key(&node)
     }
 
-    /// Whether a replica was contacted and needs no retry. It needs one after a layout mismatch, or
-    /// if it was contacted asynchronously and its acknowledgement is now required.
+    /// Whether a replica was contacted and needs no retry. A retry is needed after a layout
+    /// mismatch, or if the write was sent asynchronously and now requires the replica's
+    /// acknowledgement.
     pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
         let is_silent = self.quiet.contains(&node) && self.requirements.needs_ack_from(node);
         self.contacted.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
@@ -399,7 +400,8 @@ impl WriteState {
             w
         };
         let pw = self.requirements.pw.quorum_state(has_acked, has_failed);
-        // A replica that acknowledged without a sync will not report the sync later.
+        // An unsynced acknowledgement counts as a failure for `dw`, because the replica will not
+        // report its sync later.
         let dw = self.fallbacks.quorum_state(
             &self.requirements.dw,
             |n| self.acks.get(&n) == Some(&AckState::Synced),

@@ -73,7 +73,7 @@ impl BucketPurgeJob {
 
     /// How many partitions are left to purge.
     pub(crate) fn partitions_left(&self) -> usize {
-        let leaves = self.indexes.iter().filter(|index| index.has_leaves());
+        let leaves = self.indexes.iter().filter(|index| index.is_for_leaves());
         self.partitions.len() + leaves.count()
     }
 
@@ -183,7 +183,7 @@ impl BucketPurgeJob {
         }
         if std::mem::take(&mut self.has_deleted_range) || self.is_resumed {
             if self.indexes.is_empty() {
-                self.indexes.push(replica.expiry_deletion());
+                self.indexes.push(replica.new_expiry_index_deletion());
             }
             self.indexes.push(IndexDeletion::for_leaves(partition));
         }
@@ -197,7 +197,7 @@ impl BucketPurgeJob {
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
         let index = self.indexes.last_mut().expect("the caller has checked it");
-        let has_leaves = index.has_leaves();
+        let has_leaves = index.is_for_leaves();
         let is_dropped = |row: &[u8], _: &[u8]| {
             let bucket = if has_leaves {
                 Leaf::parse(row).map(|leaf| leaf.at.bucket)
@@ -276,7 +276,7 @@ impl<W> Replica<W> {
         }) {
             if self.vnodes_with_tombstones.contains(&vnode) {
                 let key_ref = KeyRef::new(vnode, deleted.bucket, &deleted.key);
-                tombstone_index::delete_dropped(self.storage(), key_ref, batch);
+                tombstone_index::delete_if_present(self.storage(), key_ref, batch);
             }
         }
     }
@@ -294,8 +294,9 @@ impl<W> Replica<W> {
         deleted: &DeletedRecord,
         batch: &mut Batch,
     ) {
-        // Reading a leaf is a slow random access, because leaves are sorted by hash. It is only
-        // needed if the record may have belonged to another keyspace.
+        // With a single keyspace, derive the leaf from the deleted record. Reading the leaf is a
+        // slow random access, and is needed only if the record may have belonged to another
+        // keyspace.
         let record = if keyspaces.len() == 1 {
             Record::decode(&deleted.record).ok()
         } else {

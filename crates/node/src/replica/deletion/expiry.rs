@@ -77,8 +77,8 @@ fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
 /// The sweep's position in the expiry index.
 #[derive(Debug, Default)]
 pub(crate) struct SweepCursor {
-    /// The resume position, which avoids skipping over all deleted rows on every time slice. The
-    /// only rows that remain before it are those of unreadable records.
+    /// The position at which the sweep resumes, so that it need not skip all deleted rows again.
+    /// Only the rows of unreadable records remain before this position.
     from: Vec<u8>,
     /// The number of keys whose expired values were deleted since it was last reported.
     pub(super) dropped: u64,
@@ -108,7 +108,7 @@ impl<W> Replica<W> {
     }
 
     /// Returns a bulk delete over the unswept part of the expiry index.
-    pub(crate) fn expiry_deletion(&self) -> IndexDeletion {
+    pub(crate) fn new_expiry_index_deletion(&self) -> IndexDeletion {
         IndexDeletion::for_expiry_index(self.sweep.from.clone())
     }
 

@@ -73,10 +73,10 @@ impl ResidualTombstoneState {
 
     fn remove_key(&mut self) {
         self.keys -= 1;
-        self.forget_if_done();
+        self.clear_counters_if_done();
     }
 
-    fn forget_if_done(&mut self) {
+    fn clear_counters_if_done(&mut self) {
         if self.keys == 0 && self.comparison.is_none() {
             self.counters = PagedDotSet::default();
         }
@@ -192,12 +192,13 @@ impl<W> Replica<W> {
         comparison.is_some_and(|comparison| !comparison.equal_to.contains(&other))
     }
 
-    /// Records that this vnode had every live value of replica `other`, which had seen the dots
-    /// `theirs`.
+    /// Records a completed exchange with the replica `other`, after which this vnode has all of
+    /// that replica's live values. `theirs` holds the dots that `other` had seen.
     ///
-    /// Once that holds for all `others`, adopts the residual counters seen by two of them (or by
-    /// the only one). One of several is not enough, because it may have lost the value silently.
-    /// Requiring all is too strict, because a whole region may have missed the writes.
+    /// After exchanges with all `others`, adopts the residual counters that at least two of them
+    /// have seen (or one, if there is only one). A single replica is not enough, because it may
+    /// have lost the value silently. Requiring all replicas is too strict, because a whole region
+    /// may have missed the writes.
     pub(crate) fn record_completed_exchange(
         &mut self,
         id: VnodeId,
@@ -220,7 +221,7 @@ impl<W> Replica<W> {
             residual.comparison = Some(comparison);
             return Ok(());
         }
-        residual.forget_if_done();
+        residual.clear_counters_if_done();
         match others {
             [_] => self.adopt(id, &comparison.seen_once),
             _ => self.adopt(id, &comparison.seen_twice),

@@ -74,9 +74,9 @@ impl<W> Replica<W> {
                 confirmed.push(self.confirm_expired(vnode, &record, &removed)?.encode());
                 continue;
             }
-            // Merging a tombstone without the value that replaced the removed one would make
-            // neither visible, so confirm only the tombstones that are already here. The requester
-            // will send the value and retry.
+            // Confirm only the tombstones that this replica already stores. Merging a new tombstone
+            // without the newer value would leave the key with no visible value. The requester will
+            // send that value and retry.
             if self.would_change_read_results(vnode, entry.bucket, &entry.key, &record, &removed)? {
                 confirmed.push(removed.intersection(record.tombstones()).encode());
                 continue;

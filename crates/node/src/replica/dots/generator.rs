@@ -25,7 +25,7 @@ pub(crate) struct DotGenerator {
     last_counter: u64,
     /// The role in which this actor has incremented a CRDT counter, if it has.
     counted_as: Option<Role>,
-    /// Whether this node's copy of one of this actor's counter totals may be stale.
+    /// Whether the local copy of a CRDT counter total that this actor wrote may be stale.
     has_old_total: bool,
 }
 
@@ -50,8 +50,8 @@ impl DotGenerator {
         self.counted_as = Some(role);
     }
 
-    /// Records that a lost value was restored to this vnode. If this actor wrote the value, it may
-    /// be one of its earlier totals.
+    /// Records that a lost value was restored to this vnode. If this actor wrote the value, the
+    /// value may be an outdated counter total.
     pub(crate) fn on_value_restored(&mut self, dot: Dot) {
         self.has_old_total |= self.counted_as.is_some() && self.actor == Some(dot.actor);
     }

@@ -27,8 +27,8 @@ pub(crate) struct VnodeDots {
     /// this vnode's records, because a dot is added in the same batch as its record.
     clock: PagedDotSet,
     /// The dots that this vnode has *adopted* from other replicas after a complete exchange (rule
-    /// R3). Some are also in the clock. The values of the others were never stored here, so their
-    /// absence proves nothing.
+    /// R3). If an adopted dot is not also in `clock`, its value was never stored here, so the
+    /// value's absence does not prove a delete.
     adopted: PagedDotSet,
     generator: DotGenerator,
     /// The number of times that a key's values have changed since the vnode was loaded.

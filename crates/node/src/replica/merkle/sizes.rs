@@ -25,7 +25,8 @@ pub(crate) struct Counter {
     pub(crate) bucket: BucketId,
     pub(crate) group: String,
     bytes: u64,
-    /// The part of `bytes` that may belong to groups that had this counter before.
+    /// The maximum overestimate in `bytes`, inherited from the key groups that previously used this
+    /// counter.
     error: u64,
 }
 

@@ -62,7 +62,7 @@ impl<W> Replica<W> {
             return false;
         };
         if RecordIndexInfo::from_record(&record).digest().is_none() {
-            // The key had a leaf, so its record must have had live values.
+            // Mark the key as corrupt. It had a leaf, so its record must have had live values.
             let key = Bytes::copy_from_slice(key);
             self.mark_corrupt(id, bucket, &key, CorruptionKind::LostRecord);
             return false;
@@ -94,7 +94,7 @@ impl<W> Replica<W> {
 
     /// Returns a vnode's root hash once its tree is loaded. If requested, the reply also contains
     /// the vnode's seen dots as of the same moment.
-    pub(crate) fn root_reply(
+    pub(crate) fn build_root_reply(
         &mut self,
         request: &RootRequest,
         units: usize,

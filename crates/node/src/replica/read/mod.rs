@@ -60,7 +60,7 @@ impl<W> Replica<W> {
             return ReplicaReply::Rejected(rejection);
         }
         let digest_only = read.digest_only && read.known_dots.is_empty();
-        let reply = self.stored_reply(read, digest_only);
+        let reply = self.build_record_reply(read, digest_only);
         if let ReplicaReply::Rejected(Rejection::Corrupt(_)) = reply {
             let kind = CorruptionKind::UnreadableRecord;
             self.mark_corrupt(read.vnode, read.bucket, &read.key, kind);
@@ -92,7 +92,7 @@ impl<W> Replica<W> {
     }
 
     /// The stored record, or only its digest.
-    fn stored_reply(&mut self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
+    fn build_record_reply(&mut self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
         let key_ref = KeyRef::new(read.vnode, read.bucket, &read.key);
         let reply = if digest_only {
             records::digest(self.storage(), key_ref)

@@ -55,13 +55,14 @@ const ENTRY_BYTES: usize = 48;
 /// ends early, which bounds the request's duration.
 const PASSED_MAX: usize = 20_000;
 
-/// This many items of a record count as one additional record towards [`PASSED_MAX`]. Otherwise a
-/// replica that sends only digests would read a thousand large sets for a page with room for three.
+/// The number of items in a record that count as one extra record towards [`PASSED_MAX`]. Without
+/// this, a replica that sends only digests could read a thousand large sets although only three fit
+/// in the page.
 const PASSED_ITEMS: usize = 16;
 
-/// A scan stops reading past a partition's share to finish a key group once it has read this many
-/// times its key limit. Otherwise each partition might read a whole page, only for the next
-/// partition to displace it.
+/// The limit for reading beyond the partitions' shares to finish key groups, as a multiple of the
+/// scan's key limit. Without it, every partition could read a whole page that the next partition
+/// then displaces.
 const EXTENDED_PAGES_MAX: usize = 12;
 
 /// The digest of a key without a visible value.
@@ -378,7 +379,8 @@ impl ScanJob {
             match self.scan_partition(replica, &mut cursor, &mut units) {
                 Ok(true) => {
                     self.reading = Some(cursor);
-                    // The scan may jump over an empty range, and so leave the prefetched rows.
+                    // If the rows were prefetched, end the time slice here. The scan may skip an
+                    // empty range next, and would then read rows that were not prefetched.
                     if prefetched.is_some() {
                         break;
                     }
@@ -456,7 +458,8 @@ impl ScanJob {
             && self.is_atomic
             && *changes != replica.change_count(self.vnode(cursor.partition))
         {
-            // A full reply may have moved the horizon before this key.
+            // Use the earlier of this key and the current horizon, which a full reply may have
+            // moved.
             let horizons = self.horizon.take().into_iter().chain([last.clone()]);
             self.horizon = horizons.min_by(|a, b| self.range.order(a, b));
             self.reading = None;
@@ -584,7 +587,7 @@ impl ScanJob {
             Some(last) => range.clone().up_to(last),
             None => range.clone(),
         };
-        self.add_listed(&**storage, &bucket, &scanned, &mut entries)?;
+        self.add_requested_records(&**storage, &bucket, &scanned, &mut entries)?;
         for entry in &entries {
             // Detect corruption before sending the record.
             decode(&entry.record)?;
@@ -642,7 +645,7 @@ impl ScanJob {
 
     /// Appends the records of `listed` keys that have no visible value to `entries`. `scanned` is
     /// the range that was just read.
-    fn add_listed(
+    fn add_requested_records(
         &mut self,
         storage: &dyn Storage,
         bucket: &BucketRecordRange,

@@ -93,8 +93,8 @@ impl<W> Replica<W> {
             meta::put_incomplete(*id, &mut batch);
         }
         if !batch.is_empty() {
-            // Commit even if the disk has failed, because the commit that records the cause
-            // follows, and a failed disk may still persist both.
+            // Commit even if the disk has failed. The next commit records why the vnodes are
+            // incomplete, and a failed disk may still persist both commits.
             self.commit_unchecked(batch, DurabilityLevel::Written);
         }
     }
@@ -218,7 +218,7 @@ impl<W> Replica<W> {
     }
 
     /// Returns the subset of `dots` that this vnode has seen, or has confirmed as removed.
-    fn seen_or_removed(
+    fn filter_seen_or_removed(
         &mut self,
         vnode: VnodeId,
         bucket: BucketId,
@@ -252,7 +252,7 @@ impl<W> Replica<W> {
                 ReplicaReply::Record(bytes)
             };
         }
-        match self.seen_or_removed(read.vnode, read.bucket, &read.key, &missing) {
+        match self.filter_seen_or_removed(read.vnode, read.bucket, &read.key, &missing) {
             Ok(removed) => ReplicaReply::Incomplete {
                 record: bytes,
                 removed: removed.encode(),
@@ -317,9 +317,9 @@ impl<W> Replica<W> {
             .insert(key_ref.row().into(), missing.to_vec());
     }
 
-    /// Checks an incoming record against the removal watch for its storage key. Its tombstones
-    /// count as a removal unless it contains all the missing values. Without that exception, every
-    /// duplicate of a self-contained record would cancel the restoration of its value.
+    /// Checks whether an incoming record removes a value of a watched key. A record with tombstones
+    /// counts as a removal, unless it also contains all the missing values. Without this exception,
+    /// every duplicate of a self-contained record would cancel the restoration of its value.
     pub(crate) fn check_removal_watch(&mut self, row: &Bytes, incoming: &Record) {
         if !incoming.tombstones().is_empty()
             && let Some(missing) = self.removal_watches.get(row)
@@ -345,10 +345,10 @@ impl<W> Replica<W> {
     /// check has found to be alive. `theirs` is the merged record of the replicas that have these
     /// values. Returns whether anything was restored.
     ///
-    /// The tombstones in `theirs` are merged too, because the values that they remove may still be
-    /// live here or elsewhere. So are its other values, which may have replaced the removed ones,
-    /// so that neither would be visible without them. If one of those needs its own missing-value
-    /// check, nothing is restored until that has run.
+    /// The rest of `theirs` is merged too. Its tombstones are needed because the values that they
+    /// remove may still be live here or elsewhere. Its other values are needed because they may be
+    /// the replacements of those removed values. If one of these other values needs its own
+    /// missing-value check, nothing is restored until that check has run.
     pub(crate) fn restore_lost_values(
         &mut self,
         vnode: VnodeId,
@@ -375,7 +375,8 @@ impl<W> Replica<W> {
         // value. The next exchange queues all these values for a single check. Queuing them here
         // could cause a busy loop if that check needs an unreachable replica.
         let has_tombstones = !theirs.tombstones().is_empty();
-        // The same applies to a chunk of operation ids, without which its total must not be stored.
+        // Also restore nothing if a chunk of operation ids is missing, because a counter total must
+        // not be stored without its ids.
         let mut missing = others.iter().filter(|s| is_missing(s.range.dot));
         if missing.any(|s| has_tombstones || quorate_crdt::operation_ids(&s.payload) > 0) {
             return Ok(false);
@@ -430,7 +431,7 @@ impl<W> Replica<W> {
     }
 
     /// How many keys wait for a missing-value check.
-    pub(crate) fn check_queue_len(&self) -> usize {
+    pub(crate) fn queued_check_count(&self) -> usize {
         self.awaiting_check.len()
     }
 

@@ -55,8 +55,8 @@ pub(crate) struct VerifierSet {
 pub(crate) struct RollbackDetector {
     /// A random id for this run of the node.
     open: u128,
-    /// The number of the last commit on disk at startup. After a loss is detected, the number above
-    /// which new commits continue.
+    /// The number above which this run's commits are numbered. It is the last commit on disk at
+    /// startup, and is raised when a state loss is detected.
     base: u64,
     /// The number of the last commit.
     last: u64,

@@ -263,7 +263,7 @@ impl IndexDeletion {
     }
 
     /// Whether this covers Merkle leaves rather than the expiry index.
-    pub(crate) fn has_leaves(&self) -> bool {
+    pub(crate) fn is_for_leaves(&self) -> bool {
         self.family == Family::Trees
     }
 
@@ -298,8 +298,8 @@ impl IndexDeletion {
             return Ok(selected);
         };
         let rows_max = limits.slice_units * INDEX_ROWS_PER_UNIT;
-        // The time slice ends once it has this many rows to delete and this many to keep. This
-        // limits the rows that are reinserted after a range delete.
+        // End the time slice once it has found `writes_max` rows to delete and `writes_max` rows to
+        // keep. This limits the rows that are reinserted after a range delete.
         let writes_max = limits.range_delete_rows_min.div_ceil(DELETED_PER_REWRITTEN);
         let visited = storage.visit(self.family, from, to.as_deref(), &mut |row, value| {
             let rows = if is_selected(row, value) {

@@ -142,8 +142,8 @@ pub(crate) enum DataDirOrigin {
     FirstFounder,
 }
 
-/// The durable part of a node's lifecycle state. The two optional fields hold the node's loss count
-/// at the time of the event, so each further state loss invalidates them.
+/// The persisted part of a node's lifecycle state. The two optional fields record the node's state
+/// loss count at a recovery step, so any later state loss invalidates that step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LifecycleRow {
     /// The random id of the data directory.

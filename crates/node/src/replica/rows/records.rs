@@ -193,15 +193,15 @@ impl RecordIndexInfo {
         }
     }
 
-    /// The properties to assume for a damaged record that `record` replaces. They make [`put`]
-    /// rewrite the tombstone index row, and the caller must write the leaf afterwards. `known` is
-    /// the readable part of the damaged record.
+    /// Returns the index properties to assume for a damaged record that is being replaced by
+    /// `record`. They force [`put`] to rewrite the tombstone index row. The caller must write the
+    /// Merkle leaf afterwards. `known` is the readable part of the damaged record.
     pub(crate) fn for_damaged_record(known: &Record, record: &Record) -> RecordIndexInfo {
         let after = RecordIndexInfo::from_record(record);
         RecordIndexInfo {
             needs_purge: !after.needs_purge,
             expiries: expiry_index::distinct_expiry_times(known),
-            // The damaged record may have a snapshot.
+            // Assume the largest size, because the damaged record may have a snapshot.
             items: usize::MAX,
             ..after
         }
@@ -308,7 +308,7 @@ pub(crate) fn put<'a>(
         .filter(|expiry| before.expiries.binary_search(expiry).is_err())
         .collect();
     expiry_index::put(key_ref, &new_expiries, batch);
-    let head = put_data(row, update, thresholds.snapshot_items_min, batch);
+    let head = put_record_rows(row, update, thresholds.snapshot_items_min, batch);
     let leaf = (before.digest != after.digest).then(|| Leaf::for_key(key_ref));
     if leaf.is_some() || before.allows_header || after.allows_header {
         let has_header =
@@ -317,12 +317,14 @@ pub(crate) fn put<'a>(
         let leaf = leaf.unwrap_or_else(|| Leaf::for_key(key_ref));
         leaves::put_with_header(leaf, after.digest, header.flatten().as_ref(), batch);
     } else if before.digest.is_none() && !before.needs_purge {
-        // The disk may have lost the record. Its header would then lack the new tombstones.
+        // Delete any header in the leaf. If the disk lost the previous record, its header may
+        // remain, and would lack the new tombstones.
         leaves::delete_header(storage, Leaf::for_key(key_ref), batch);
     }
     let mut is_indexed = after.needs_purge;
     if before.needs_purge != after.needs_purge {
-        // The garbage collection may also need the row for a value that has expired.
+        // Keep the index row if the record has expiry times, because garbage collection also uses
+        // the row for expired values.
         is_indexed |= !after.expiries.is_empty();
         if is_indexed {
             tombstone_index::put_unmarked(key_ref, batch);
@@ -340,14 +342,15 @@ pub(crate) fn put<'a>(
 }
 
 /// Stores the record itself, in one row or two. Returns the encoded head row, if it has one.
-fn put_data(
+fn put_record_rows(
     row: Vec<u8>,
     update: RecordUpdate<'_>,
     snapshot_items_min: usize,
     batch: &mut Batch,
 ) -> Option<Bytes> {
     let record = update.record;
-    // A delta cannot express that a record has become self-contained.
+    // Use a snapshot and a head row for a large record, unless it is self-contained. A delta cannot
+    // express that a record has become self-contained.
     if item_count(record) >= snapshot_items_min && !record.is_self_contained() {
         return Some(match update.incremental {
             Some((head, diff)) => snapshots::put_delta(row, head, diff, record, batch),

@@ -76,7 +76,7 @@ pub(crate) fn delete(key_ref: KeyRef<'_>, record: &Record, batch: &mut Batch) ->
 ///
 /// Most records have no row, so this first checks that it exists. RocksDB stores a marker even for
 /// the deletion of an absent row, and skipping such markers blocks the node during scans.
-pub(crate) fn delete_dropped(storage: &dyn Storage, key_ref: KeyRef<'_>, batch: &mut Batch) {
+pub(crate) fn delete_if_present(storage: &dyn Storage, key_ref: KeyRef<'_>, batch: &mut Batch) {
     if !matches!(get_gc_mark(storage, key_ref), Ok(None)) {
         batch.delete(Family::Tombstones, keys::tombstones(key_ref));
     }

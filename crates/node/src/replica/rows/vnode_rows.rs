@@ -36,9 +36,9 @@ pub(crate) fn stored_vnodes(storage: &dyn Storage) -> Result<BTreeSet<VnodeId>, 
 /// Deletes the rows of one vnode, in time slices.
 #[derive(Debug)]
 pub(crate) struct VnodeDeletion {
-    /// The remaining ranges, in reverse order. Each begins right after its last deleted row, so
-    /// that a scan need not skip deletion markers. It must not begin at the next row's key, because
-    /// a scan could not skip that row if it became corrupt.
+    /// The remaining ranges, in reverse order. Each range starts just after its last deleted row,
+    /// so that scans need not skip deletion markers. A range must not start exactly at the next
+    /// row's key, because a scan could not skip that row if it became corrupt.
     left: Vec<(Family, Bounds)>,
 }
 

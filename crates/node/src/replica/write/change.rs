@@ -29,10 +29,10 @@ impl KeyMutation {
         self.allow_oversized || self.write.needs_read()
     }
 
-    /// Whether the write needs nothing from replicas that have the same live values as this one.
-    /// That holds for commands that increment, add or overwrite. Removals and conditions also
-    /// depend on tombstones, which digests do not cover.
-    pub(crate) fn needs_only_fresh_copy(&self) -> bool {
+    /// Whether the pre-read only has to confirm that other replicas have the same live values as
+    /// this one. That is enough for commands that increment, add or overwrite. Removals and
+    /// conditions also depend on tombstones, which digests do not cover.
+    pub(crate) fn needs_only_freshness_check(&self) -> bool {
         self.rules.properties().runs_commands(&self.write.action)
             && self.condition.is_none()
             && !self.write.needs_value(false)
@@ -43,13 +43,14 @@ impl KeyMutation {
         let Some(read) = &self.read else {
             return false;
         };
-        // If the record has changed since the read, that change may not have reached a quorum.
+        // Omit the pre-read's result only if a quorum stores it and the local record is unchanged.
+        // A change since the read may not have reached a quorum.
         if self.is_read_replicated && read == record {
             return false;
         }
-        // Commands, bounded increments and writes to expired values read only because this replica
-        // may be stale. If it is not, they send just their own change. A bootstrapping replica may
-        // reject values that it is about to receive.
+        // Commands, bounded increments and writes to expired values use the pre-read only to check
+        // that this replica is current. If it is, the delta contains just their own change, because
+        // a bootstrapping replica may reject the other values that it is about to receive.
         let is_freshness_check = self.rules.properties().runs_commands(&self.write.action)
             || self.expiry_read == ExpiryReadState::Tried
             || (self.replicas_agree && self.write.reads_only_for_bounds());
@@ -115,7 +116,7 @@ impl KeyMutation {
 
     /// Whether the write may proceed although its read returned only `hints`, and reached no
     /// primary.
-    pub(crate) fn accepts_hints(&self, hints: &Record, now_ms: u64) -> bool {
+    pub(crate) fn can_proceed_with_only_hints(&self, hints: &Record, now_ms: u64) -> bool {
         if !self.needs_primary {
             return true;
         }
@@ -169,7 +170,8 @@ impl<W> Replica<W> {
         let changes = self
             .compute_changes_and_dots(write, records, role)
             .inspect_err(|_| {
-                // A dot that is created and never sent would leave a permanent gap in every clock.
+                // Roll back the generator, because a dot that is created but never sent would leave
+                // a permanent gap in every clock.
                 *self.generator(write.vnode) = before;
             })?;
         self.cache_dots(write, records, &changes, role);
@@ -225,7 +227,8 @@ impl<W> Replica<W> {
     ) -> Result<Vec<(Change, Option<Dot>)>, LocalWriteError> {
         let is_single_key = write.keys.len() == 1;
         let now_ms = self.wall_clock.now_ms;
-        // A fallback cannot reach the replicas that may know of a TTL extension.
+        // Find the keys whose expiry a quorum read must confirm. A fallback skips this, because it
+        // cannot reach the replicas that may know of a TTL extension.
         let unconfirmed: Vec<_> = (0..records.len())
             .filter(|&i| {
                 role == Role::Replica && write.keys[i].has_unconfirmed_expiry(&records[i], now_ms)
@@ -253,7 +256,8 @@ impl<W> Replica<W> {
             let change =
                 self.change(write, key, record, index, role)
                     .and_then(|(mut change, last_dot)| {
-                        // A fallback stores the change as a hint, which must be complete.
+                        // Trim the delta only on a replica. A fallback stores the change as a hint,
+                        // which must be complete.
                         if role == Role::Replica {
                             change.omission = key.rules.trim(&mut change.record, record);
                         }
@@ -325,13 +329,13 @@ impl<W> Replica<W> {
         if kind.retains_pre_read_values(&plan.write.action) {
             self.reject_missing_values(write.vnode, plan, role, record, read)?;
         }
-        let record = if plan.builds_on_confirmed() {
+        let record = if plan.uses_only_confirmed_values() {
             &*confirmed
         } else {
             record
         };
-        // A full disk accepts deletion markers, so clients could fill its reserve by deleting
-        // absent keys.
+        // Write no deletion marker for an absent key while the disk is full. A full disk still
+        // accepts such markers, so clients could use them to fill its reserve.
         let marks_absent = plan.has_several_regions && !self.is_full();
         let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
         let vnode = self.vnodes.get_mut(&write.vnode);
@@ -347,10 +351,10 @@ impl<W> Replica<W> {
         } else {
             0
         };
-        // A put removes expired siblings that its client has not seen, but with a wrong clock these
-        // may be live values. Passing the time 0 makes no value count as expired. A put with a TTL
-        // has already passed the clock check, and needs the real time so that it does not inherit a
-        // past expiry time.
+        // Keep expired siblings if the clock cannot be trusted, by passing the time 0. A put
+        // normally removes expired siblings that its client has not seen, but with a wrong clock
+        // they may be live. A put with a TTL uses the real time: it has passed the clock check, and
+        // must not inherit a past expiry time.
         let keeps_expired = kind.has_siblings
             && matches!(plan.write.action, Action::Put(_))
             && plan.write.context.is_some()
@@ -376,14 +380,16 @@ impl<W> Replica<W> {
         let mut last_dot = None;
         let mut next_dot = || {
             let dot = generator.next_dot(&mut self.rng);
-            // For a further dot of this write, the previous counter belongs to the same key.
+            // Extend only the write's first dot to a range. Each later dot directly follows another
+            // dot of the same key.
             if last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
                 self.dot_cache.range(&row, dot)
             } else {
                 DotRange::single(dot)
             }
         };
-        // The index describes the whole record, and not only its confirmed part.
+        // Do not use the index if only part of the record is confirmed, because the index describes
+        // the whole record.
         let index = match confirmed {
             Cow::Borrowed(_) => index,
             Cow::Owned(_) => None,
@@ -407,8 +413,8 @@ impl<W> Replica<W> {
         record: &Record,
         read: &Record,
     ) -> Result<(), Rejection> {
-        // A fallback may have been a replica before, but the dots that it saw then say nothing
-        // about its current hints.
+        // Skip the check on a fallback. It may have been a replica before, but the dots that it saw
+        // then say nothing about its current hints.
         if role == Role::Fallback || read.live().is_empty() || read == record {
             return Ok(());
         }
@@ -437,8 +443,8 @@ impl<W> Replica<W> {
     }
 }
 
-/// Whether to admit a key to the dot cache: it has tombstones or items with which its next dot
-/// range can coalesce, and these are many or wait for their purge. A fallback lacks the full
+/// Whether to admit a key to the dot cache. A key qualifies if its next dot range can coalesce with
+/// its tombstones or items, and these are numerous or await their purge. A fallback lacks the full
 /// record, so it admits every key.
 ///
 /// Other keys are kept out of the dot cache, so that they do not evict hot keys. Their ranges would

@@ -31,7 +31,8 @@ impl KeyMutation {
         if let Some(read) = self.read.as_ref().filter(|read| !read.is_empty()) {
             merged.to_mut().merge(read);
         }
-        // This is a retry, and the condition held when the operations were first applied.
+        // Skip the condition for a retry of operations that were already applied, because it held
+        // on the first attempt.
         if let Some(id) = self.write.id()
             && self
                 .rules

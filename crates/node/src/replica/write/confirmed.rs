@@ -19,7 +19,7 @@ use crate::replica::write::{KeyMutation, WriteResult};
 impl KeyMutation {
     /// Whether the change is computed from confirmed values, because its result reaches the client.
     /// All other changes use the whole record, so that they also replace unconfirmed values.
-    pub(super) fn builds_on_confirmed(&self) -> bool {
+    pub(super) fn uses_only_confirmed_values(&self) -> bool {
         match &self.write.action {
             Action::Expire(_) => true,
             Action::Change(change) => !change.operations.iter().all(Operation::is_blind),
@@ -101,10 +101,10 @@ impl<W> Replica<W> {
         if local.live().iter().all(is_confirmed) {
             return Cow::Borrowed(local);
         }
-        // An unconfirmed value may have replaced others. Omit their tombstones along with it, or
-        // the response or another replica would end up with neither value. Keep the tombstones of
-        // values in `read` that this vnode wrote since startup, because their successors are
-        // confirmed.
+        // Omit the tombstones of values that an unconfirmed value may have replaced. Otherwise the
+        // response or another replica would have neither the old nor the new value. Keep a
+        // tombstone if its value is in `read` and was written by this vnode since startup, because
+        // the replacing value is then confirmed.
         let found = read.live().iter().map(|value| value.range.dot);
         let created: DotSet = found.filter(|dot| generator.has_created(*dot)).collect();
         let tombstones = local.tombstones().intersection(&created);

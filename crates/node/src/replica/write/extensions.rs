@@ -36,16 +36,18 @@ pub(crate) enum ExpiryReadState {
 }
 
 impl KeyMutation {
-    /// Whether `local` has expired values that matter to the write, and that no read has confirmed.
+    /// Whether the write depends on expired values in `local` whose expiry no quorum read has
+    /// confirmed.
     pub(super) fn has_unconfirmed_expiry(&self, local: &LoadedRecord, now_ms: u64) -> bool {
         let kind = self.rules.properties();
-        // The other writes replace a value whether it has expired or not, or change nothing.
+        // Only these writes depend on expiry. Any other write either replaces the value regardless
+        // of its expiry, or changes nothing.
         let depends_on_expiry = match &self.write.action {
             Action::Put(_) => kind.has_siblings && self.write.context.is_some(),
             Action::Change(change) if kind.has_commands => {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
-                // In a single region, the write owner knows every extension. If it may be stale,
-                // the write has already planned a read.
+                // Commands need the read only with several regions. In a single region, the write
+                // owner knows every TTL extension, and a possibly stale owner reads first anyway.
                 self.has_several_regions
                     && !self.write.only_reads()
                     && (!is_blind || self.condition.is_some())

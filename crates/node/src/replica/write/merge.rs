@@ -310,7 +310,7 @@ impl<W> Replica<W> {
             None => (record.admit(&candidate, known, seen), RecordDiff::default()),
         };
         if let Some(original) = &original {
-            keep_data_deleted(record, original, &candidate, self.wall_clock);
+            strip_expired_data_after_merge(record, original, &candidate, self.wall_clock);
         }
         let is_same = original.map_or(change.is_none(), |original| original == *record);
         let has_unknown = change
@@ -321,7 +321,8 @@ impl<W> Replica<W> {
         let has_missed_writes =
             incoming.is_self_contained() && has_unseen_tombstone_end(incoming, seen);
         if source == MergeSource::DryRun {
-            // The bootstrap repeats its exchange for as long as this replica rejects a value.
+            // Queue the rejected values for a check even in a dry run. Otherwise the bootstrapping
+            // peer would repeat its exchange for as long as this replica rejects them.
             self.queue_missing_value_check(id, bucket, key, &change.already_seen);
             return Ok(MergeResult {
                 record: shared,
@@ -383,13 +384,13 @@ fn are_all_live(dots: &DotSet, records: &[Arc<Record>]) -> bool {
     })
 }
 
-/// Returns the incoming values that this replica has seen but no longer has, if the incoming record
-/// also removes a value that is live here. The whole record must then wait for a missing-value
-/// check, because merging only the tombstones would leave neither the old value nor the new one
-/// visible.
+/// Returns the values that make an incoming record wait for a missing-value check. These are the
+/// incoming values that this replica has seen but no longer has. They block the merge only if the
+/// record also removes a locally live value, because merging just the tombstones would leave
+/// neither the old nor the new value visible.
 ///
-/// The record also waits if one of these values is an id chunk, because a replica must not store a
-/// total without its ids.
+/// They also block the merge if one of them is a chunk of operation ids, because a replica must not
+/// store a counter total without its ids.
 fn values_blocking_merge(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
     let missing: Vec<_> = record
         .find_each(incoming)
@@ -447,10 +448,15 @@ pub(crate) fn decode_changes(merge: &MergeRequest) -> Result<Vec<Record>, Reject
 /// data of an expired value remains deleted, so that a returning replica does not refill the disks
 /// of the others. Any other value keeps the data that the merge has restored.
 ///
-/// This replica rejects incoming data as soon as it hides the value, but deletes its own data only
-/// if its sweep would. It therefore keeps the data of a Redis value, because a third replica may
-/// know of a TTL extension and need it.
-fn keep_data_deleted(merged: &mut Record, local: &Record, incoming: &Record, clock: WallClock) {
+/// This replica rejects incoming data as soon as the value has expired, but deletes its own copy
+/// only when the expiry sweep would. It therefore keeps the data of a Redis value, which a third
+/// replica may need if it knows of a TTL extension.
+fn strip_expired_data_after_merge(
+    merged: &mut Record,
+    local: &Record,
+    incoming: &Record,
+    clock: WallClock,
+) {
     if quorate_crdt::may_strip_without_confirmation(merged) {
         quorate_crdt::reapply_data_deletion(merged, incoming, clock.expired_up_to_ms);
     }

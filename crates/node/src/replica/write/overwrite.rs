@@ -38,7 +38,8 @@ impl<W> Replica<W> {
         if !change.replaces(local) {
             return None;
         }
-        // Other replicas may already have a value from the pre-read, without these tombstones.
+        // A value from the pre-read cannot be self-contained, because other replicas may already
+        // store it without these tombstones.
         if let Some(read) = &plan.read
             && read.find(value.range.dot).is_some()
         {

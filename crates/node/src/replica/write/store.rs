@@ -81,7 +81,8 @@ impl<W> Replica<W> {
         if after.digest().is_some() && !self.empty_ranges.is_empty() {
             self.empty_ranges.remove(&key_ref.row());
         }
-        // A tombstone changes what reads return, even if its value has never been here.
+        // Notify listeners if the live values have changed or the record has gained its first
+        // tombstone. A tombstone affects reads even if this replica never had the deleted value.
         if stored.leaf.is_some() || (after.needs_purge() && !before.needs_purge()) {
             self.notifications.notify_changed(bucket, key);
         }

@@ -81,7 +81,7 @@ impl SampleHistory {
             commands += counted.count;
             if counted.outcome.is_rejection() {
                 rejected += counted.count;
-                rejections.extend(self.recent_rejection(counted));
+                rejections.extend(self.track_rejection(counted));
             }
         }
         rejections.sort_by_key(|rejection| Reverse(rejection.count));
@@ -100,7 +100,7 @@ impl SampleHistory {
 
     /// Records the count of a kind of rejection, and returns its status entry if it occurred
     /// recently.
-    fn recent_rejection(&mut self, counted: CommandCount) -> Option<RedisRejection> {
+    fn track_rejection(&mut self, counted: CommandCount) -> Option<RedisRejection> {
         let kind = (counted.name, counted.outcome);
         let (count, last_seen_s) = self.rejections.entry(kind).or_default();
         if *count < counted.count {

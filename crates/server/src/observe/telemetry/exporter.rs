@@ -191,7 +191,7 @@ impl Collector {
     fn post(&self, body: &str) -> Result<(), ureq::Error> {
         let request = self.agent.post(&self.url).content_type("application/json");
         let mut response = request.send(body)?;
-        // The connection can only be reused after the response body is read.
+        // Read the response body, so that the connection can be reused.
         response.body_mut().read_to_vec().map(drop)
     }
 }

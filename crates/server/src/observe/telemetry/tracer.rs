@@ -93,7 +93,8 @@ impl Tracer {
             }
             Input::Message(from, Message::Replica(id, header, request)) => {
                 let route = request_route(request);
-                // The reply to a relayed request goes to the coordinator.
+                // Use the coordinator as the requester of a relayed request, because it gets the
+                // reply.
                 let requester = route.and_then(|route| route.coordinator).unwrap_or(*from);
                 let span_key = SpanKey::ToNode(requester, *id);
                 self.begin(

@@ -82,8 +82,8 @@ pub(crate) fn check(
         let json = serde_json::to_vec(&checked.layout).expect("layout is serializable");
         batch.put(Family::Meta, LAYOUT, json);
         let seq = storage.commit(batch, DurabilityLevel::Synced);
-        // The sync result arrives later as an event. `submit` only reports a disk that has already
-        // failed.
+        // Fail here only if the disk has already failed. The result of the sync arrives later as an
+        // event.
         if let Some(CommitEvent::DiskFailed(reason)) = storage.submit() {
             return Err(StorageError::DiskFailed { reason }.into());
         }

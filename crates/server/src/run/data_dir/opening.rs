@@ -174,7 +174,7 @@ fn record_loss(checked: &ValidatedConfig, loss: &DataLoss) -> io::Result<()> {
 /// Converts a failure to load the stored state into a [`StartError`].
 pub(crate) fn load_error(checked: &ValidatedConfig, reason: String) -> StartError {
     let dir = checked.config.data_dir.clone();
-    // The sans-I/O node reports `StorageError::Corrupt` as text.
+    // Match on the message, because the sans-I/O node reports `StorageError::Corrupt` as text.
     if reason.contains("corrupt data in") {
         OpenError::Corrupt { dir, what: reason }.into()
     } else {

@@ -7,8 +7,8 @@
 //! was used with "os", and the machine has booted since. They may also be lost if the disk failed.
 //!
 //! An operator creates the empty file `DIR/RESTORED` after restoring the directory from a backup.
-//! Other nodes usually detect a restored directory themselves. They cannot if the backup is so
-//! recent that none of them had heard of the missing writes.
+//! Peers usually detect a restore by themselves, but not if they never learned of the writes that
+//! are missing from the backup.
 //!
 //! A node that finds a damaged write-ahead log marks the loss with the same two files.
 //!
@@ -133,8 +133,8 @@ impl ShutdownMarker {
                     let same_boot = last.boot_id.is_some() && last.boot_id == boot_id;
                     last.os && !last.closed && !same_boot
                 }
-                // Without a record, either the directory is new, or the file was deleted to mark a
-                // loss. The current durability setting does not matter.
+                // Without a record, assume a loss unless the directory is new, regardless of the
+                // current durability setting. The file may have been deleted to mark a loss.
                 None => !new,
             };
             unsynced.then_some(DataLossCause::Unsynced)
@@ -193,8 +193,8 @@ impl ShutdownMarker {
         if !self.now.os || self.has_unrecorded_loss || self.read_only {
             return Ok(());
         }
-        // On a full disk the file cannot be written, but it can be deleted. If the file is missing,
-        // the next start assumes that writes may be lost.
+        // If the file cannot be written, as on a full disk, delete it instead. A missing file also
+        // makes the next start assume that writes may be lost.
         self.write()
             .or_else(|_| fs::remove_file(self.dir.join(LAST_OPEN)))
     }

@@ -111,11 +111,11 @@ impl Connections {
             Direction::Dialled(node) => {
                 replaced = self.dialled.insert(*node, id);
             }
-            // The peer need not be in a layout. Its certificate is not revoked, so it may be about
-            // to join, or have hints to deliver.
+            // Accept a node even if it is in no layout: it may be about to join, or have hints to
+            // deliver.
             //
-            // Do not replace an older connection, because responses go where the peer last sent a
-            // request. The new one may be a short-lived discovery connection.
+            // Keep sending responses on the peer's older connection, if there is one. The new
+            // connection may be a short-lived one for discovery.
             Direction::Accepted(Identity::Node(node)) => {
                 self.accepted.entry(NodeId(*node)).or_insert(id);
             }
@@ -147,9 +147,9 @@ impl Connections {
                 let node = NodeId(*node);
                 if self.accepted.get(&node) == Some(&id) {
                     self.accepted.remove(&node);
-                    // Send further responses on the newest remaining connection. If the peer uses
-                    // another one, because an abandoned dial finished its handshake late, its next
-                    // request corrects this.
+                    // Send further responses on the newest remaining connection. This may be the
+                    // wrong one if an abandoned dial finished its handshake late, but the peer's
+                    // next request corrects the choice.
                     let rest = self
                         .links
                         .iter()
@@ -180,7 +180,7 @@ fn is_client(direction: &Direction) -> bool {
 
 impl Driver {
     pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
-        // The endpoint closes the connection of a peer that was revoked since the handshake.
+        // Ignore a peer that was revoked since the handshake. The endpoint closes its connection.
         let revoked = self.config.endpoint.revocations();
         if sender.peer_name().is_revoked(&revoked) {
             return;
@@ -190,7 +190,8 @@ impl Driver {
         }
         self.send_revocations(&sender);
         let Direction::Dialled(node) = direction else {
-            // The peer may have restarted, or abandoned its older connections during a partition.
+            // Probe the peer's older connections, because it may have restarted or abandoned them
+            // during a partition.
             if let Identity::Node(node) = sender.peer() {
                 self.probe_connections(NodeId(*node), Instant::now());
             }
@@ -204,7 +205,7 @@ impl Driver {
             }
             return;
         };
-        // The node was removed from the roster while it was being dialled.
+        // Close the connection if the node was removed from the roster during the dial.
         if !self.peers.contains_key(&node) {
             sender.close("node removed from layout");
             return;
@@ -234,7 +235,7 @@ impl Driver {
             Direction::Dialled(node) => {
                 self.probe_connections(node, Instant::now());
                 self.relayed.cancel_stale(Some(node));
-                // The node's address may have changed.
+                // Rebuild the roster, because the node's address may have changed.
                 self.is_roster_stale = true;
                 tracing::info!(
                     node = self.config.name,

@@ -58,7 +58,7 @@ impl DecommissionState {
     pub(super) fn rejection(&self, request: &Request) -> Option<Rejection> {
         match self {
             DecommissionState::Enrolled | DecommissionState::Forwarding { .. } => None,
-            // Operators still need to monitor the remaining hints and to revoke credentials.
+            // Allow the requests that operators need to monitor hints and revoke credentials.
             DecommissionState::Draining { .. } => match request {
                 Request::Describe | Request::Status | Request::Layouts => None,
                 Request::Revocations | Request::Revoke(_) => None,
@@ -68,9 +68,9 @@ impl DecommissionState {
         }
     }
 
-    /// Whether this node is removed and must neither send nor serve this peer request. Layout
-    /// exchanges are still allowed, because they may reveal that the peer that rejected this node
-    /// was itself removed.
+    /// Whether this node must neither send nor serve this peer request, because it was removed.
+    /// Layout exchanges are still allowed: they may show that the removal was reported by a peer
+    /// that is itself no longer a member.
     pub(super) fn blocks_message(&self, message: &Message) -> bool {
         if !matches!(self, DecommissionState::Removed(_)) {
             return false;

@@ -91,7 +91,7 @@ impl HealthLog {
     }
 
     /// Whether the node's thread was saturated since the last call.
-    fn measure_saturation(&mut self, uptime: Duration) -> bool {
+    fn was_saturated_since_last_check(&mut self, uptime: Duration) -> bool {
         let runtime = tokio::runtime::Handle::current().metrics();
         let busy = runtime.worker_total_busy_duration(0);
         let (uptime_before, busy_before) = std::mem::replace(&mut self.busy, (uptime, busy));
@@ -179,7 +179,7 @@ impl Driver {
             disk_free_bytes: sample.free_bytes,
             disk_reserve_bytes: sample.reserve_bytes,
             reads_hang: stats.reads_hang,
-            is_saturated: self.health.measure_saturation(uptime),
+            is_saturated: self.health.was_saturated_since_last_check(uptime),
             clock_ms,
             certificate,
             links,

@@ -16,12 +16,13 @@ use quorate_transport::Identity;
 
 use super::Driver;
 use super::client_limits::reserve_response;
-use super::requests::{Responder, deduct_queue_time};
+use super::requests::{Responder, try_deduct_queue_time};
 use crate::run::event::{ConnectionId, Direction};
 
 impl Driver {
     pub(super) fn on_frame(&mut self, id: ConnectionId, frame: &Bytes, since: Instant) {
-        // The connection is gone if an earlier frame of the same batch violated the protocol.
+        // Drop the frame if the connection was closed, as after a protocol violation earlier in the
+        // same batch.
         let Some(link) = self.connections.get(id) else {
             return;
         };
@@ -90,7 +91,7 @@ impl Driver {
                 Message::Request(_, _, Request::Revoke(revoked)),
             ) => {
                 let node = NodeId(*node);
-                self.on_departed(node, &revoked);
+                self.on_departure_revocation(node, &revoked);
             }
             (
                 Direction::Dialled(node),
@@ -99,7 +100,7 @@ impl Driver {
                 let node = *node;
                 self.liveness.on_response(id, request);
                 if let Some(message) = self.relayed.take_response(message) {
-                    self.input_when_ready(Input::Message(node, message));
+                    self.handle_input_when_connected(Input::Message(node, message));
                 }
             }
             (
@@ -126,7 +127,7 @@ impl Driver {
                 }
                 self.connections.respond_on(node, id);
                 self.metrics.record_replica_request(&body);
-                if !deduct_queue_time(&mut header, since.elapsed()) {
+                if !try_deduct_queue_time(&mut header, since.elapsed()) {
                     self.metrics.delays.replica_requests_expired.inc();
                     if let ReplicaRequest::Merge(merge) = body {
                         self.handle_input(Input::MergeDropped(merge));
@@ -134,7 +135,7 @@ impl Driver {
                     return;
                 }
                 let message = Message::Replica(request, header, body);
-                self.input_when_ready(Input::Message(node, message));
+                self.handle_input_when_connected(Input::Message(node, message));
             }
             (
                 Direction::Accepted(Identity::Node(node)),
@@ -142,7 +143,7 @@ impl Driver {
             ) if header.forwarded => {
                 let node = NodeId(*node);
                 self.connections.respond_on(node, id);
-                if !deduct_queue_time(&mut header, since.elapsed()) {
+                if !try_deduct_queue_time(&mut header, since.elapsed()) {
                     self.metrics.delays.replica_requests_expired.inc();
                     return;
                 }

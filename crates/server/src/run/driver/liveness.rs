@@ -38,7 +38,7 @@ struct TrackedConnection {
 
 impl TrackedConnection {
     /// Records the total number of received packets, and returns whether it has grown.
-    fn on_received(&mut self, packets: u64, now: Instant) -> bool {
+    fn try_advance_packet_count(&mut self, packets: u64, now: Instant) -> bool {
         let has_grown = packets > self.packets;
         if has_grown {
             self.packets = packets;
@@ -92,7 +92,7 @@ impl LivenessMonitor {
                 awaited: HashMap::new(),
             });
         if !tracker.is_probed {
-            tracker.on_received(sender.received_packets(), since);
+            tracker.try_advance_packet_count(sender.received_packets(), since);
             tracker.is_probed = true;
         }
         tracker
@@ -123,7 +123,7 @@ impl Driver {
 
     /// Returns how long this node can be silent before every peer that is waiting for it has timed
     /// out.
-    pub(super) fn silence_max(&self) -> Duration {
+    pub(super) fn max_tolerated_silence(&self) -> Duration {
         self.timers.max_idle + self.timers.keep_alive
     }
 
@@ -143,7 +143,8 @@ impl Driver {
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
                 (true, &merge.route.forward_to[..])
             }
-            // Long polls are always open, and have their own timeout.
+            // Do not await responses to long polls, which are always open and have their own
+            // timeout.
             Message::Request(_, _, Request::Notify(notify)) => (notify.publishes(), &[][..]),
             _ => (true, &[][..]),
         };
@@ -165,11 +166,11 @@ impl Driver {
     }
 
     /// Restarts a connection's timeout when frames arrive, without waiting for the next check.
-    pub(super) fn note_frames(&mut self, id: ConnectionId) {
+    pub(super) fn reset_liveness_timeout(&mut self, id: ConnectionId) {
         if let Some(tracker) = self.liveness.trackers.get_mut(&id)
             && let Some(link) = self.connections.get(id)
         {
-            tracker.on_received(link.sender.received_packets(), Instant::now());
+            tracker.try_advance_packet_count(link.sender.received_packets(), Instant::now());
         }
     }
 
@@ -216,8 +217,11 @@ impl Driver {
                 Direction::Dialled(node) => Some(node),
                 Direction::Accepted(_) => None,
             };
-            if !tracker.on_received(link.sender.received_packets(), now) && late > keep_alive / 2 {
-                // This thread has stalled, so it has neither sent pings nor read their responses.
+            if !tracker.try_advance_packet_count(link.sender.received_packets(), now)
+                && late > keep_alive / 2
+            {
+                // Extend the timeout by the time this thread was stalled, during which it neither
+                // sent pings nor read responses.
                 tracker.last_seen = now.min(tracker.last_seen + late);
             }
             tracker.awaited.retain(|_, deadline| *deadline > now);

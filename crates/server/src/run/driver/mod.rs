@@ -3,8 +3,8 @@
 //!
 //! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_ITERATION_MAX`, before it
 //! sends anything. The frames of many requests therefore leave in one write, and no request needs a
-//! task of its own. New requests get only [`NEW_WORK_TIME_MAX`] of an iteration, and the others
-//! wait in admission control.
+//! task of its own. Starting new requests may take at most [`NEW_WORK_TIME_MAX`] per iteration. The
+//! remaining requests wait in admission control.
 //!
 //! *Invariant:* the sans-I/O node learns of a lost connection after all messages that arrived on
 //! it, and before all messages that arrive on the next connection to the same node. The only
@@ -91,8 +91,8 @@ use warnings::PeerWarnings;
 /// first responses.
 const EVENTS_PER_ITERATION_MAX: usize = 1024;
 
-/// The time budget for handling events in one iteration. Each request has its own budget, but those
-/// add up, and the node's connections need the thread too.
+/// The time budget for handling events in one iteration. Per-request budgets alone are not enough,
+/// because they add up and would starve the node's connections on the same thread.
 const ITERATION_TIME_MAX: Duration = Duration::from_millis(5);
 
 /// The time budget for starting new requests in one iteration. It bounds how long admitted requests
@@ -337,7 +337,7 @@ impl Driver {
             let began = Instant::now();
             let since_last_iteration = last_iteration.elapsed();
             last_iteration += since_last_iteration;
-            if since_last_iteration > self.silence_max() + HEARTBEAT {
+            if since_last_iteration > self.max_tolerated_silence() + HEARTBEAT {
                 self.on_process_stall(since_last_iteration);
             }
             self.unhandled.extend(batch.drain(..));
@@ -419,8 +419,8 @@ impl Driver {
                 self.execute_outputs();
             } else if self.is_stopping && self.stop_deadline.is_none() && self.backlogs.is_drained()
             {
-                // Draining waits until the backlogs are drained, because QUIC clients cannot poll
-                // once it has begun.
+                // Start draining requests only once the notification backlogs are delivered,
+                // because QUIC clients cannot poll a draining node.
                 self.start_draining();
             } else {
                 break;
@@ -530,7 +530,7 @@ impl Driver {
     fn on_event(&mut self, event: Event, began: Instant) {
         match event {
             Event::Frames(id, frames, since, permit) => {
-                self.note_frames(id);
+                self.reset_liveness_timeout(id);
                 let mut frames = frames.into_iter();
                 while let Some(frame) = frames.next() {
                     self.on_frame(id, &frame, since);

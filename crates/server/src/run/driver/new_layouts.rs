@@ -12,7 +12,7 @@ use quorate_protocol::{
 use quorate_ring::{NodeId, NodeSpec};
 
 use super::Driver;
-use super::requests::deduct_queue_time;
+use super::requests::try_deduct_queue_time;
 use super::roster::EXTRA_PEER_TIME;
 
 /// How long a new layout is held back until its new nodes are connected.
@@ -22,15 +22,15 @@ impl Driver {
     /// Passes an input to the sans-I/O node. If the input contains a newer layout with nodes that
     /// are not connected yet, it is held back until they are. Once the layout is in use, writes
     /// must reach these nodes, and pending writes would fail without a connection.
-    pub(super) fn input_when_ready(&mut self, input: Input) {
+    pub(super) fn handle_input_when_connected(&mut self, input: Input) {
         let now = Instant::now();
         let mut missing = BTreeSet::new();
         if let Some((version, nodes)) = newest_layout(&input)
             && version > self.layout_version()
             && self.node.accepts_layouts_of(&input)
         {
-            // A node that was already in the roster and is not connected is down, so waiting for it
-            // is useless.
+            // Do not wait for disconnected nodes that were in the roster before this layout,
+            // because they are down.
             let is_awaited = |id: &NodeId| self.deferred.iter().any(|(all, ..)| all.contains(id));
             let is_unconnected = |spec: &&NodeSpec| {
                 spec.id != self.config.id
@@ -45,7 +45,7 @@ impl Driver {
             }
         }
         if missing.is_empty() {
-            self.input_when_computed(input);
+            self.handle_input_after_layout_job(input);
         } else {
             self.deferred.push((missing, now + DEFER_TIME_MAX, input));
         }
@@ -61,14 +61,14 @@ impl Driver {
                     .all(|node| self.connections.is_dialled(*node))
         }) {
             let (.., input) = self.deferred.remove(index);
-            self.input_when_computed(input);
+            self.handle_input_after_layout_job(input);
         }
     }
 
     /// Passes an input to the sans-I/O node. An input that applies a layout is held back until that
     /// layout is computed. Only one computation runs at a time, because it may need a gigabyte of
     /// memory.
-    fn input_when_computed(&mut self, input: Input) {
+    fn handle_input_after_layout_job(&mut self, input: Input) {
         let Some(job) = self.layout_job(&input) else {
             return self.handle_input(input);
         };
@@ -93,8 +93,8 @@ impl Driver {
             let Input::Request(caller, header, _) = &mut input else {
                 unreachable!("only requests need a layout job");
             };
-            if self.pending.contains(*caller) && deduct_queue_time(header, since.elapsed()) {
-                self.input_when_computed(input);
+            if self.pending.contains(*caller) && try_deduct_queue_time(header, since.elapsed()) {
+                self.handle_input_after_layout_job(input);
             } else {
                 self.respond(*caller, Response::Rejected(Rejection::Overloaded));
             }

@@ -38,7 +38,7 @@ impl ForwardedRequests {
         match message {
             Message::Response(id, response) if id.0 >= u64::MAX - self.count => {
                 let (_, response_to) = self.requests.remove(&id)?;
-                // The frontend may have stopped waiting.
+                // Ignore send errors, because the frontend may have stopped waiting.
                 let _ = response_to.send(response);
                 None
             }
@@ -121,7 +121,8 @@ impl Driver {
         let now = self.uptime();
         let node = &mut self.node;
         let layout = node.described_layout();
-        // Listeners poll only the nodes of this layout.
+        // Close the backlogs if this node is not in the layout, because listeners poll only its
+        // nodes.
         let is_outside_layout = layout.node(self.config.id).is_none();
         self.backlogs
             .set_closed(self.is_stopping || is_outside_layout);

@@ -109,8 +109,8 @@ impl Driver {
             }
             Message::Response(..) | Message::Reply(..) => self.connections.accepted(node),
         };
-        // Without a connection, the peer counts as down. Both the sans-I/O node and the peer know
-        // that already, or are about to learn it.
+        // Drop the message if there is no connection. No error is needed, because both sides detect
+        // the lost connection.
         let Some(id) = id else {
             return;
         };
@@ -151,8 +151,8 @@ impl Driver {
                 self.follow_ups.push(Input::Message(node, rejected));
             }
             Message::Response(request, _) => {
-                // The original request is not known here. It may have been a write that succeeded,
-                // so "rejected" would be wrong.
+                // Report an unknown outcome instead of a rejection, because the original request
+                // may have been a write that succeeded.
                 let unknown = Message::Response(request, Response::QuorumTimeout(OUTCOME_UNKNOWN));
                 let _ = self.send_frame(id, unknown.encode());
             }
@@ -191,8 +191,8 @@ impl Driver {
                     .work
                     .background_dropped_bytes
                     .inc_by(bytes as u64);
-                // Lowest-priority frames replicate writes that no request waits for, so only report
-                // an error for the others.
+                // Return an error only for `Priority::Low`. Frames of the lowest priority carry
+                // replicated writes that no request waits for.
                 if priority == Priority::Low {
                     return Err(Rejection::Overloaded);
                 }
@@ -222,7 +222,7 @@ impl Driver {
                 self.note_queued(bytes);
                 Ok(())
             }
-            // The event that reports the closed connection follows shortly.
+            // Ignore the error, because an event will report the closed connection shortly.
             Err(SendError::Closed) => Ok(()),
             Err(SendError::TooLarge { length, max }) => Err(Rejection::TooLarge {
                 size: length as u64,

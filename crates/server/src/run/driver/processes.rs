@@ -81,9 +81,8 @@ impl PeerProcessTable {
             self.known.insert(id, process);
             return ProcessAdmission::Accepted;
         };
-        // Two processes cannot share one address. So if the addresses are equal, the node was
-        // restarted, and its old connection has not timed out yet. Otherwise, the process that this
-        // node has dialled itself takes precedence.
+        // Replace the existing process if the new one has the same address, which means that the
+        // node restarted. Also replace it if this node dialled the new process's address.
         if from == process.from || (dialled == Some(process.from) && dialled != Some(from)) {
             self.known.remove(&other);
             self.known.insert(id, process);
@@ -154,8 +153,8 @@ impl Driver {
         let reason = format!("duplicate node identity: {name} is already running at {accepted_at}");
         self.close_connection(rejected, &reason);
         if accepted_at == rejected_at {
-            // The node has restarted. If this node had dialled the new process before the last
-            // timeout, a probe would have closed the connection of the old one by now.
+            // The peer has restarted. Close the outbound connection if it is older than the idle
+            // timeout, because it must then lead to the old process.
             if let Some(id) = self.connections.dialled(node)
                 && let Some(link) = self.connections.get(id)
                 && link.opened_at.elapsed() > self.timers.max_idle
@@ -184,7 +183,7 @@ impl Driver {
 
     /// The processes that run with a copy of another node's files, by node.
     fn duplicates(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let at_least = self.silence_max() * 2;
+        let at_least = self.max_tolerated_silence() * 2;
         self.processes.duplicates(Instant::now(), at_least)
     }
 

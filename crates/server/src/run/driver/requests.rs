@@ -194,7 +194,7 @@ impl PendingRequests {
 
 /// Subtracts the time that a request spent queued from its timeout. Returns false if no time
 /// remains, in which case the sender has already given up.
-pub(super) fn deduct_queue_time(header: &mut Header, waited: Duration) -> bool {
+pub(super) fn try_deduct_queue_time(header: &mut Header, waited: Duration) -> bool {
     let waited_ms = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
     // A timeout of 0 means the default deadline or no deadline, so there is nothing to deduct.
     if header.timeout_ms == 0 || waited_ms == 0 {
@@ -398,13 +398,13 @@ impl Driver {
         if is_memory_full {
             self.pending.reads.rejected = reader;
         }
-        if is_memory_full || !deduct_queue_time(&mut header, since.elapsed()) {
+        if is_memory_full || !try_deduct_queue_time(&mut header, since.elapsed()) {
             // The request had no effect, so it is safe to reject.
             let rejected = Response::Rejected(Rejection::Overloaded);
             self.outputs.push(Output::Response(caller, rejected));
             return;
         }
-        self.input_when_ready(Input::Request(caller, header, request));
+        self.handle_input_when_connected(Input::Request(caller, header, request));
         if let Some(flow) = reader {
             let after = self.node.storage().read_bytes_in_use();
             let min = usize::from(uses_reserve) * RESERVE_READ_BYTES_MIN;
@@ -429,7 +429,7 @@ impl Driver {
         if let Response::Described(description) = &mut response
             && description.node.is_empty()
         {
-            // The sans-I/O node knows only the names of nodes that are in a layout.
+            // Fill in the name here, because the sans-I/O node knows it only if it is in a layout.
             description.node.clone_from(&self.config.name);
         }
         if let Some(permit) = waiting.permit {
@@ -444,7 +444,7 @@ impl Driver {
             self.pending.last_access_table.update(&response);
         }
         match waiting.response_to {
-            // The client may have disconnected.
+            // Ignore send errors, because the client may have disconnected.
             Responder::Frontend { response_to, .. } => drop(response_to.send(response)),
             Responder::Client {
                 connection,
@@ -491,7 +491,7 @@ mod tests {
                 timeout_ms,
                 ..Header::default()
             };
-            let has_time = deduct_queue_time(&mut header, Duration::from_millis(waited_ms));
+            let has_time = try_deduct_queue_time(&mut header, Duration::from_millis(waited_ms));
             has_time.then_some(header.timeout_ms)
         };
         assert_eq!(remaining_ms(100, 0), Some(100));

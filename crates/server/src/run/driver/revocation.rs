@@ -3,8 +3,8 @@
 //! A node sends its whole list first on each connection, and then each addition. Clients get only
 //! the revoked nodes. The endpoint holds the list and enforces it.
 //!
-//! *Invariant:* a node adopts announcements only from live members, and only within the layouts
-//! that it knows. It requests the rest again when its layouts change.
+//! *Invariant:* a node adopts announcements only from live members, and only revocations that
+//! belong to a layout it knows. When its layouts change, it requests the ignored ones again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -128,7 +128,7 @@ impl Driver {
             Revocations::clone(&all)
         };
         if let Some(frame) = encode_announcement(revoked) {
-            // The connection may have ended.
+            // Ignore send errors, because the connection may have closed.
             let _ = sender.send(frame);
         }
     }
@@ -289,7 +289,7 @@ impl Driver {
     /// Handles the revocation request of a node that has left and delivered its hints. That node
     /// retries until it is rejected as revoked, because this node may not know yet that the old
     /// layout has retired.
-    pub(super) fn on_departed(&mut self, node: NodeId, revoked: &Revocations) {
+    pub(super) fn on_departure_revocation(&mut self, node: NodeId, revoked: &Revocations) {
         let mut own = Revocations::default();
         own.revoke_node(node, revoked.node(node));
         // Either node's layout history may have gaps, so use the higher generation.
@@ -337,7 +337,7 @@ impl Driver {
         let revoked = self.config.endpoint.revocations();
         let has_left =
             |node: NodeId| self.generation_after_removal(node) > Some(revoked.node(node));
-        // Gossip remembers a revoked node for a while.
+        // Hide revoked nodes, which gossip keeps reporting for a while.
         let is_hidden = |node: NodeId| {
             let is_revoked = revoked.node(node) > 0 && !self.connections.is_dialled(node);
             self.is_member(node) || is_revoked

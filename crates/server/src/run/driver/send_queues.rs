@@ -64,8 +64,8 @@ impl Driver {
                 background.push((*id, link.sender.queued_background()));
             }
         }
-        // Queued background frames are never dropped, so every queue above its fair share must stop
-        // growing.
+        // Mark every queue above its fair share as congested, so that it stops growing. Background
+        // frames cannot be dropped once they are queued.
         let sum: usize = background.iter().map(|(_, bytes)| bytes).sum();
         background.retain(|(_, bytes)| sum > BACKGROUND_BYTES_MAX && *bytes > 0);
         let share = BACKGROUND_BYTES_MAX / background.len().max(1);

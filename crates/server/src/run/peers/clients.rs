@@ -356,7 +356,7 @@ impl ClientConnection {
                 None => std::future::pending().await,
             }
         };
-        // Clients send only pings, but unread datagrams would take memory.
+        // Discard datagrams, which would otherwise accumulate in memory. Clients send only pings.
         let discard = async {
             while datagrams.recv().await.is_some() {}
             std::future::pending::<()>().await;

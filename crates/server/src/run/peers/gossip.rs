@@ -212,7 +212,7 @@ pub(crate) async fn dial_seeds(
     transport: GossipTransport,
     events: EventSender,
 ) {
-    // The list of seeds is usually the same on all nodes, so it may contain this node.
+    // Remember which seed is this node itself, since all nodes usually share one seed list.
     let mut own = None;
     loop {
         let is_alone = transport.routes.borrow().is_empty();

@@ -168,9 +168,9 @@ async fn maintain_connection(
     loop {
         let attempt = tokio::select! {
             attempt = dial(&endpoint, &peer, &addresses, &transport) => attempt,
-            // The peer has just dialled this node, so it is running. The first packets of this dial
-            // may have been lost while it was down, and the next retransmission may be a second
-            // away. So start a new dial.
+            // Restart the dial, because the peer has just dialled this node and is therefore up.
+            // The current dial may have lost its first packets, and be a second away from
+            // retransmitting.
             () = wait_for_inbound_dial(redial), if may_restart => {
                 may_restart = false;
                 continue;
@@ -277,8 +277,8 @@ async fn dial(
         (Err(failure), Some(seen)) => (failure, seen),
         (found, _) => return Ok(found?),
     };
-    // Try the observed address after any kind of failure, because another process may now have the
-    // node's old address. Skip it only if that very address just failed.
+    // Try the address from which the node is connected, unless that address just failed. Do so for
+    // any kind of failure, because another process may have taken over the node's old address.
     if matches!(&failure, DiscoveryError::Dial(error) if error.address() == seen) {
         return Err(failure.into());
     }

@@ -215,7 +215,8 @@ impl DiskFaults {
         } else {
             "empty disk"
         };
-        // A real server reports no data loss cause to a node that starts on a wiped directory.
+        // Report a data loss cause only for a restored disk. A real server reports none for a wiped
+        // one.
         host.loss = copy.is_some().then_some(DataLossCause::Restored);
         host.is_replaced = true;
         host.disk = copy.unwrap_or_default();
@@ -299,7 +300,7 @@ impl DiskFaults {
         if self.mode == Mode::Intact || self.is_busy() || world.now < self.loss_at {
             return;
         }
-        // The victim may be joining or leaving.
+        // Pick the victim from any live layout, so that joining and leaving nodes are included.
         let layouts = world.cluster.layouts();
         let layout = layouts.choose(&mut self.rng).expect("there is a layout");
         let members = layout_members(layout);

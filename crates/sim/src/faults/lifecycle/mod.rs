@@ -130,7 +130,7 @@ impl LifecycleOperator {
         }
     }
 
-    fn note_newest_layout(&mut self, world: &mut World) {
+    fn update_newest_layout(&mut self, world: &mut World) {
         let layouts = world
             .cluster
             .running_nodes()
@@ -139,10 +139,10 @@ impl LifecycleOperator {
         match newest {
             Some(newest) if newest.version() > self.newest.version() => {
                 self.newest = newest.clone();
-                self.planner.note_chosen(&self.newest);
+                self.planner.record_chosen_layout(&self.newest);
             }
-            // The only node that had learned a chosen layout has lost its disk. Paxos must choose
-            // the same layout again, whatever the operator proposes.
+            // The newest version has gone backwards, because the only node that knew it lost its
+            // disk. Propose that version again: Paxos must choose the same layout as before.
             Some(newest)
                 if newest.version() < self.newest.version()
                     && world.cluster.all_installed_are_running() =>
@@ -216,7 +216,8 @@ impl LifecycleOperator {
         let Some(apply) = self.planner.draw(world, &self.newest) else {
             return;
         };
-        // Doubling the cluster needs votes from nodes that are still bootstrapping.
+        // Pause the change more often if it doubles the cluster, because a majority then needs
+        // votes from nodes that are still bootstrapping.
         let doubles = apply.nodes.len() >= 2 * self.newest.nodes().len();
         let send_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
         if self.rng.random_bool(if doubles { 0.5 } else { 0.1 }) {
@@ -292,7 +293,8 @@ impl LifecycleOperator {
         else {
             return;
         };
-        // The keyspace of an alteration is not found if its bucket was dropped meanwhile.
+        // `NotFound` also makes the change impossible. It means that the keyspace to alter is gone,
+        // because its bucket was dropped.
         let is_impossible = matches!(
             &reply.response,
             Response::Rejected(rejection)
@@ -346,7 +348,7 @@ impl Fault for LifecycleOperator {
             }
             return;
         }
-        self.note_newest_layout(world);
+        self.update_newest_layout(world);
         if !world.healing && !world.actors.needs(ActorRequirement::TimeToCreate) {
             let began_at = *self.began_at.get_or_insert(world.now);
             self.advance(world, world.now - began_at);
@@ -379,8 +381,8 @@ pub(crate) fn prepare_lifecycle(world: &mut World, seed: u64) {
     }
     let founders = layout_members(&world.cluster.first_layout);
     world.cluster.gone = (0..NODES_MAX).filter(|i| !founders.contains(i)).collect();
-    // A keyspace may have a single replica.
+    // Assume a single replica, because a keyspace may have only one.
     world.cluster.n = 1;
-    // The operator pauses changes instead of throttling them.
+    // Disable the bootstrap throttle. This operator pauses layout changes instead.
     world.cluster.limits.bootstrap_bytes_per_second = 1 << 30;
 }

@@ -45,7 +45,7 @@ pub(super) struct Planner {
 }
 
 /// Builds the request for the layout that follows `newest`.
-fn next_layout(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayoutRequest {
+fn build_layout_request(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayoutRequest {
     ApplyLayoutRequest {
         version: newest.version() + 1,
         nodes,
@@ -63,7 +63,7 @@ pub(super) fn reweight(newest: &Layout, node: usize) -> ApplyLayoutRequest {
     for spec in nodes.iter_mut().filter(|spec| spec.id.0 == node as u64) {
         spec.weight = spec.weight % 3 + 1;
     }
-    next_layout(newest, nodes)
+    build_layout_request(newest, nodes)
 }
 
 /// Starts the nodes of a layout change that are not yet running.
@@ -87,7 +87,8 @@ fn is_feasible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bo
     } else {
         1
     };
-    // Corruption goes undetected for a while, so the corrupt replica must not become the only one.
+    // Keep two replicas if disks may be corrupted. Corruption goes undetected for a while, so a
+    // corrupt replica must not become the only one.
     let copies_min = if world.scope.may_corrupt() { 2 } else { 1 };
     let keeps_copies = |keyspace| {
         let [old, new] =
@@ -106,7 +107,7 @@ impl Planner {
         }
     }
 
-    pub(super) fn note_chosen(&mut self, layout: &Layout) {
+    pub(super) fn record_chosen_layout(&mut self, layout: &Layout) {
         self.used.extend(layout_members(layout));
     }
 
@@ -143,7 +144,7 @@ impl Planner {
         };
         let step = *steps.choose(&mut self.rng)?;
         let member = newest.nodes().choose(&mut self.rng)?;
-        let mut apply = next_layout(newest, newest.nodes().to_vec());
+        let mut apply = build_layout_request(newest, newest.nodes().to_vec());
         match step {
             Join => {
                 let count = self.rng.random_range(1..=2);
@@ -253,7 +254,7 @@ impl Planner {
             world.count("disaster during a recovery");
         }
         destroy_nodes(world, lost, disks.recovering().as_slice());
-        enroll(world, &next_layout(newest, successors));
+        enroll(world, &build_layout_request(newest, successors));
     }
 
     /// Draws a node whose loss needs no `--accept-loss`, and starts its successor. Returns the node
@@ -265,7 +266,7 @@ impl Planner {
         disks: &DiskFaults,
     ) -> Option<(usize, ApplyLayoutRequest)> {
         let lost = newest.nodes().choose(&mut self.rng)?;
-        let mut apply = next_layout(newest, newest.nodes().to_vec());
+        let mut apply = build_layout_request(newest, newest.nodes().to_vec());
         apply.nodes.retain(|node| node.id != lost.id);
         apply
             .nodes

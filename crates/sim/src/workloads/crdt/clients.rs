@@ -30,7 +30,7 @@ fn remove_field(field: &str) -> Operation {
     }
 }
 
-fn change_action(id: u64, operations: &[Operation]) -> Action {
+fn build_change_action(id: u64, operations: &[Operation]) -> Action {
     Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
         op_id: Some(format!("operation {id}")),
@@ -142,7 +142,7 @@ impl CrdtWorkload {
                 return (
                     object,
                     effect,
-                    change_action(id, &[nest_in_fields(fields, removal)]),
+                    build_change_action(id, &[nest_in_fields(fields, removal)]),
                 );
             }
             // Remove the whole key, or one of the fields that lead to the object.
@@ -151,7 +151,7 @@ impl CrdtWorkload {
             let action = match fields[..depth].split_last() {
                 None => Action::Delete,
                 Some((field, above)) => {
-                    change_action(id, &[nest_in_fields(above, remove_field(field))])
+                    build_change_action(id, &[nest_in_fields(above, remove_field(field))])
                 }
             };
             return (object, Effect::Remove(None, seen), action);
@@ -179,7 +179,11 @@ impl CrdtWorkload {
         if kind == BucketKind::Map && self.rng.random_bool(0.3) {
             operations.push(remove_field("never_flag"));
         }
-        (object, Effect::Add(name), change_action(id, &operations))
+        (
+            object,
+            Effect::Add(name),
+            build_change_action(id, &operations),
+        )
     }
 
     /// Draws a set element: either one of a few that are often added and removed, or a new one.

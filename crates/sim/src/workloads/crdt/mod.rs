@@ -121,8 +121,8 @@ impl CrdtWorkload {
         let clients = rng.random_range(3..=6);
         let operations = rng.random_range(profile.operations.0..=profile.operations.1);
         let (quorum, quorums_overlap) = if expires_operation_ids(profile) {
-            // The isolated node must accept increments, because they trigger the pruning of expired
-            // operation ids.
+            // Use a quorum of one, so that the isolated node accepts increments. They trigger the
+            // pruning of expired operation ids.
             (Some(Quorum::Count(1)), false)
         } else if rng.random_bool(0.5) {
             (Some(Quorum::Majority), true)
@@ -198,8 +198,8 @@ impl CrdtWorkload {
         let is_retry = client
             .and_then(|client| self.clients[client].busy.as_ref())
             .is_some_and(|operation| operation.attempts > 1);
-        // Known limitation: the connected majority prunes the operation id of a first attempt, so a
-        // retry that only the isolated node has seen would count twice.
+        // Never send a retry to the isolated node. As a known limitation, the increment would count
+        // twice, because the connected majority prunes the first attempt's operation id.
         let avoids_isolated = is_retry && expires_operation_ids(&world.profile);
         loop {
             let node = self.rng.random_range(0..world.cluster.hosts.len());
@@ -239,8 +239,8 @@ impl CrdtWorkload {
             let exists = response
                 .as_ref()
                 .is_some_and(|response| response.name() == "Found");
-            // After a permanent loss of nodes, the survivors may not know the bucket or its kind,
-            // and thus cannot serve the read.
+            // Tolerate a rejection after a permanent loss of nodes, because the survivors may not
+            // know the bucket or its kind.
             let is_rejected = matches!(
                 response,
                 Some(
@@ -276,7 +276,8 @@ impl CrdtWorkload {
                 ..ListRequest::default()
             });
             let response = world.submit_and_wait(list);
-            // The remaining nodes may know the bucket only from writes, and not know its kind.
+            // Tolerate a timeout after a permanent loss of nodes. The survivors may know the bucket
+            // only from writes, and not know its kind.
             let is_unknown =
                 matches!(response, Some(Response::QuorumTimeout(_))) && keys.is_empty();
             if world.fault_log.disaster.is_some() && is_unknown {
@@ -303,8 +304,8 @@ impl CrdtWorkload {
         }
         let has_lost_data =
             !world.fault_log.losses.is_empty() || !world.fault_log.lost_disks.is_empty();
-        // With several regions, only two replicas hold these buckets. If one of them has lost a
-        // record and the other one its latest state, no vote can determine whether the data was
+        // With several regions, these buckets have only two replicas. If one has lost a record and
+        // the other has lost its latest state, the replicas cannot determine whether the data was
         // deleted.
         let may_lose_both =
             restricts_crdts(world) && world.stats.events.contains_key(&NodeEvent::LossDetected);
@@ -479,8 +480,8 @@ pub(crate) fn may_hold_crdt(world: &World, node: usize) -> bool {
     !restricts_crdts(world) || node_region(node, world.profile.regions) == HOME
 }
 
-/// Whether the CRDT buckets are restricted to the region [`HOME`]. Profiles with keyspace
-/// alterations do not restrict them, because an alteration could move them.
+/// Whether the CRDT buckets are restricted to the region [`HOME`]. They are unrestricted in
+/// profiles with replication changes, which could move them to another region.
 pub(crate) fn restricts_crdts(world: &World) -> bool {
     world.profile.regions > 1 && !world.profile.alterations && !world.profile.counters
 }

@@ -39,7 +39,7 @@ pub(crate) struct LockWorkload {
     last_token: u64,
 }
 
-fn lock_request(operation: LockOperation) -> Request {
+fn build_lock_request(operation: LockOperation) -> Request {
     let bucket = bucket_name(BucketKind::MultiValue);
     Request::Write(Write::one(KeyWrite::new(
         bucket,
@@ -48,7 +48,7 @@ fn lock_request(operation: LockOperation) -> Request {
     )))
 }
 
-fn acquire_operation(id: String, waits: bool) -> LockOperation {
+fn build_acquire_operation(id: String, waits: bool) -> LockOperation {
     let client = LockClient {
         name: id.clone(),
         id,
@@ -77,7 +77,7 @@ impl LockWorkload {
         let id = format!("{number}-{}", client.turn);
         let last = match client.holds_until {
             _ if self.rng.random_bool(0.05) => None,
-            None => return Some(acquire_operation(id, number > 0)),
+            None => return Some(build_acquire_operation(id, number > 0)),
             Some(until) if until <= now => None,
             Some(_) if self.rng.random_bool(0.8) => return Some(LockOperation::Renew(id)),
             Some(_) => Some(LockOperation::Release(id)),
@@ -89,7 +89,7 @@ impl LockWorkload {
 
     /// Records the outcome of a request whose lease would end at `until`. Returns false if the
     /// outcome violates an invariant.
-    fn record_outcome(
+    fn record_and_validate_outcome(
         &mut self,
         now: u64,
         number: usize,
@@ -142,7 +142,13 @@ impl Workload for LockWorkload {
         let node = *world.client_nodes().choose(&mut self.rng).expect("a node");
         let caller = self.next_caller;
         let header = header_with_timeout(LEASE_MS);
-        world.call(node, LEASE_US, caller, header, lock_request(operation));
+        world.call(
+            node,
+            LEASE_US,
+            caller,
+            header,
+            build_lock_request(operation),
+        );
     }
 
     fn on_response(
@@ -167,13 +173,13 @@ impl Workload for LockWorkload {
                 if matches!(outcome, LockOutcome::Acquired { .. }) {
                     world.count("lock acquired");
                 }
-                // The `ShortenLeases` mutant cannot shorten the lease, because nodes reject a
-                // shorter one. Its clients rely on the lease for longer instead.
+                // Simulate the `ShortenLeases` mutant by making clients rely on the lease for
+                // longer, because nodes would reject a shorter lease.
                 let lease_us = match world.profile.mutant {
                     Some(Mutant::ShortenLeases) => 2 * LEASE_US,
                     _ => LEASE_US,
                 };
-                if !self.record_outcome(world.now, number, sent_at + lease_us, outcome)
+                if !self.record_and_validate_outcome(world.now, number, sent_at + lease_us, outcome)
                     && world.fault_log.disaster.is_none()
                 {
                     let leases = self.clients.each_ref().map(|client| client.holds_until);
@@ -193,12 +199,16 @@ impl Workload for LockWorkload {
     }
 
     fn check(&mut self, world: &mut World) {
-        // A new Paxos term restarts all leases, and the first lock attempt may start such a term.
+        // Retry if a new Paxos term has begun, because that restarts all leases. The first lock
+        // attempt may itself start a term.
         let terms = |world: &World| world.stats.events.get(&NodeEvent::BallotPrepared).copied();
         for _ in 0..5 {
             let before = terms(world);
             world.run_for(LEASE_US);
-            match world.submit_and_wait(lock_request(acquire_operation("last".to_owned(), false))) {
+            match world.submit_and_wait(build_lock_request(build_acquire_operation(
+                "last".to_owned(),
+                false,
+            ))) {
                 Some(Response::Lock(LockOutcome::Acquired { .. })) => return,
                 Some(Response::Lock(_)) if terms(world) == before => break,
                 _ => {}

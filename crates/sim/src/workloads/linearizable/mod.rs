@@ -121,11 +121,11 @@ pub(crate) struct LinearizableWorkload {
 }
 
 /// The time until the next burst, in microseconds.
-fn until_burst_us(world: &World) -> u64 {
+fn time_to_next_burst_us(world: &World) -> u64 {
     BURST_GAP_US - world.now % BURST_GAP_US
 }
 
-fn bucket_creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
+fn build_bucket_creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
     let region_count = world.profile.regions;
     let names = (0..region_count)
         .map(|node| node_region(node, region_count))
@@ -184,7 +184,7 @@ impl LinearizableWorkload {
         for kind in BucketKind::ALL {
             if self.missing.contains_key(&bucket_name(kind)) {
                 let caller = self.new_caller();
-                let request = bucket_creation(world, kind, self.copies);
+                let request = build_bucket_creation(world, kind, self.copies);
                 self.creations.insert(caller, bucket_name(kind));
                 world.submit(0, caller, header_with_timeout(TIMEOUT_MS_MAX), request);
             }
@@ -193,7 +193,7 @@ impl LinearizableWorkload {
 
     /// Starts the clients, and publishes their burst schedule for the faults.
     fn begin_work(&mut self, world: &mut World) {
-        let first_us = until_burst_us(world);
+        let first_us = time_to_next_burst_us(world);
         let work_us = if world.profile.lifecycle {
             LIFECYCLE_WORK_US
         } else {
@@ -384,7 +384,11 @@ impl LinearizableWorkload {
                 ..task
             });
         }
-        let pause_us = if waits { until_burst_us(world) } else { 0 };
+        let pause_us = if waits {
+            time_to_next_burst_us(world)
+        } else {
+            0
+        };
         let pause_us = pause_us + self.rng.random_range(1..1_000);
         world.schedule(pause_us, Event::Begin(CALLERS, last.client));
     }
@@ -455,7 +459,8 @@ impl Workload for LinearizableWorkload {
         if let Observation::Sent { message, .. } = observation
             && let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message
         {
-            // A node without the bucket table may write to the generation before the creation.
+            // Ignore hints for generation 0. A node that has not learned of the bucket's creation
+            // may still write to that generation.
             let mut buckets = merge.changes.iter().map(|change| change.bucket);
             let is_linearizable = |id: BucketId| {
                 let mut names = BucketKind::ALL.into_iter().map(bucket_name);

@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use super::checker::{self, Effect, Op, Precondition, Status, bit};
 use super::*;
-use crate::workloads::redis::{change_write, command};
+use crate::workloads::redis::{build_key_write, command};
 
 /// The number of requests after which clients switch to a new object, excluding the final reads.
 const REQUESTS_MAX: usize = 56;
@@ -117,7 +117,7 @@ pub(super) struct Object {
 }
 
 /// Returns the sum of a comma-separated list of numbers.
-fn state_in_text(text: &[u8]) -> Option<u64> {
+fn parse_text_state(text: &[u8]) -> Option<u64> {
     let parts = str::from_utf8(text).ok()?.split(',');
     let numbers = parts.filter(|part| !part.is_empty());
     numbers.map(|part| part.parse::<u64>().ok()).sum()
@@ -130,33 +130,36 @@ fn common_state(mut states: impl Iterator<Item = Option<u64>>) -> Option<u64> {
     states.all(|state| state == Some(first)).then_some(first)
 }
 
-fn state_in_value(value: &Value) -> Option<u64> {
+fn decode_value_state(value: &Value) -> Option<u64> {
     match value {
         Value::Counter(total) => u64::try_from(*total).ok(),
-        Value::Set(elements) => elements.iter().map(|e| state_in_text(e.as_bytes())).sum(),
+        Value::Set(elements) => elements
+            .iter()
+            .map(|e| parse_text_state(e.as_bytes()))
+            .sum(),
         Value::Map(fields) if fields.len() == 2 => {
-            common_state(fields.values().map(state_in_value))
+            common_state(fields.values().map(decode_value_state))
         }
-        Value::Redis(RedisValue::String(text)) => state_in_text(text),
+        Value::Redis(RedisValue::String(text)) => parse_text_state(text),
         _ => None,
     }
 }
 
 /// Returns the state in a response, or `None` if it has siblings or a value that no client wrote.
-fn state_in_response(response: &KeyResponse) -> Option<u64> {
+fn decode_response_state(response: &KeyResponse) -> Option<u64> {
     match response {
         KeyResponse::Absent => Some(0),
         KeyResponse::Found(KeyContent::Values { siblings, .. }) => match &siblings[..] {
-            [only] => state_in_text(&only.value.data),
+            [only] => parse_text_state(&only.value.data),
             _ => None,
         },
         KeyResponse::Found(KeyContent::Crdt(crdt)) => {
-            state_in_value(&Value::decode(&crdt.value).ok()?)
+            decode_value_state(&Value::decode(&crdt.value).ok()?)
         }
         // The last command is always `GET`.
         KeyResponse::Replies(replies) => match Reply::decode(replies).ok()?.last()? {
             Reply::Nil => Some(0),
-            Reply::Bulk(text) => state_in_text(text),
+            Reply::Bulk(text) => parse_text_state(text),
             _ => None,
         },
         KeyResponse::Written { .. } => None,
@@ -211,7 +214,7 @@ impl Object {
             let keys = self
                 .keys
                 .iter()
-                .map(|(bucket, key)| change_write(bucket, key, &[command("GET")]));
+                .map(|(bucket, key)| build_key_write(bucket, key, &[command("GET")]));
             return Request::Write(Write {
                 keys: keys.collect(),
                 options: Options::default(),
@@ -222,7 +225,7 @@ impl Object {
         let options = Options {
             before_write: reservation.is_some(),
             reservation,
-            // A linearizable bucket must ignore the read quorum.
+            // Sometimes request `r` = 1, which a linearizable bucket must ignore.
             r: rng.random_bool(0.2).then_some(Quorum::Count(1)),
             ..Options::default()
         };
@@ -262,7 +265,7 @@ impl Object {
         let options = Options {
             return_body: may_show && rng.random_bool(0.7),
             reservation,
-            // A linearizable bucket must ignore the write quorum.
+            // Sometimes request `w` = 1, which a linearizable bucket must ignore.
             w: rng.random_bool(0.2).then_some(Quorum::Count(1)),
             ..Options::default()
         };
@@ -327,11 +330,11 @@ impl Object {
             }
         };
         let (bucket, key) = &self.keys[0];
-        change_write(bucket, key, &[command(&line), command("GET")])
+        build_key_write(bucket, key, &[command(&line), command("GET")])
     }
 
-    /// Draws an increment. If `seen` is given, a bound rejects the increment if the total has grown
-    /// since.
+    /// Draws an increment. If `seen` is given, the increment has an upper bound, so that it fails
+    /// if the total has grown since that state.
     fn increment(
         &self,
         rng: &mut SharedRng,
@@ -383,7 +386,7 @@ impl Object {
             .keys
             .iter()
             .zip(self.purpose.bucket_kinds())
-            .map(|((bucket, key), kind)| change_write(bucket, key, &operations(*kind)))
+            .map(|((bucket, key), kind)| build_key_write(bucket, key, &operations(*kind)))
             .collect();
         op.effect = Effect::Add;
         if let Some(seen) = seen {
@@ -428,7 +431,7 @@ impl Object {
         let has_body =
             |key: &&KeyResponse| !matches!(key, KeyResponse::Written { .. }) && **key != only_ok;
         if keys.iter().any(|key| has_body(&key)) {
-            op.shown = common_state(keys.iter().filter(has_body).map(state_in_response));
+            op.shown = common_state(keys.iter().filter(has_body).map(decode_response_state));
             if op.shown.is_none() {
                 return Err(format!(
                     "{id} shows siblings, or parts of a write: {keys:?}"

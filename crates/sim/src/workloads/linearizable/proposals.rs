@@ -30,12 +30,12 @@ pub(super) struct ProposalTracker {
     voters: BTreeMap<Dot, BTreeSet<usize>>,
     /// The smallest majority that may have chosen each value. Layout changes alter it.
     majorities: BTreeMap<Dot, usize>,
-    /// The unchosen values in the previous message, which are checked once its recipient has
-    /// handled it.
+    /// The values in the previous message that are not chosen. They are checked once the recipient
+    /// has handled that message.
     unchosen: Vec<UncommittedProposal>,
     /// The keyspaces of all buckets so far.
     sets: BTreeMap<KeyspaceId, Keyspace>,
-    /// The requests whose rejections a mutant turns into votes, with their senders.
+    /// The sender and id of each request for which a mutant turns a rejection into a vote.
     unrejectable: BTreeSet<(usize, RequestId)>,
 }
 
@@ -147,7 +147,8 @@ impl ProposalTracker {
                 if confirms_read || mutant == Mutant::IgnoresPromise {
                     self.unrejectable.insert((from, *id));
                 } else {
-                    // A request of an earlier Paxos round may have had the same id.
+                    // Remove any stale entry, because a request of an earlier Paxos round may have
+                    // had the same id.
                     self.unrejectable.remove(&(from, *id));
                 }
             }

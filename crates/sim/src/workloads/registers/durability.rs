@@ -7,7 +7,7 @@ use quorate_causal::{ContextKey, Dot, DotSet, Reader, Record};
 use quorate_protocol::{BucketId, KeyResponse, Quorum, Response};
 use quorate_ring::{NodeId, Partition};
 
-use super::quorum_replicas;
+use super::quorum_replica_count;
 use crate::clients::{BUCKET, Client, OperationMix};
 use crate::formats::value_ids;
 use crate::history::{Kind, Operation};
@@ -74,15 +74,15 @@ impl DurabilityChecker<'_> {
                     // The dots follow a one-byte format tag.
                     Reader::new(body.get(1..)?).dots().ok()
                 };
-                // The context belongs to some generation of the bucket.
+                // Find the bucket generation to which the context belongs.
                 let latest = latest_generation(world);
                 let opened = world
                     .cluster
                     .possible_generations(BUCKET)
                     .find_map(|generation| Some((generation, open(generation)?)));
                 match opened {
-                    // Nodes may have deleted the data of a dropped generation. Or the nodes that
-                    // know of a later generation may be down.
+                    // Verify only the latest generation. An older one may have been purged, and a
+                    // newer one is known only to nodes that are down.
                     Some((generation, _)) if generation != latest => return None,
                     Some((_, written)) => Some(written),
                     None => {
@@ -98,10 +98,11 @@ impl DurabilityChecker<'_> {
             (Kind::Put | Kind::Delete, _) => None,
             _ => return None,
         };
-        // With `durability = "os"`, a write need not be on disk. A corrupted or lost record differs
-        // from what was written.
+        // Skip the check under `durability = "os"`, where a write need not be on disk. Also skip it
+        // if this key's record was corrupted or lost.
         let is_lost = |loss: &DataLossEvent| loss.key.as_ref().is_none_or(|key| *key == op.key);
-        // If a vnode's dot clock was corrupted, the disk does not show which values were removed.
+        // Skip it after any disk loss too. A corrupted dot clock does not show which values were
+        // removed.
         if world.faults.os_durability
             || !world.fault_log.lost_disks.is_empty()
             || world.fault_log.losses.iter().any(is_lost)
@@ -116,11 +117,12 @@ impl DurabilityChecker<'_> {
         }
         let key = op.key.clone();
         let mut seen = op.seen.clone().unwrap_or_default();
-        // A read-before-write must have found these puts, so this write or an earlier one has
-        // removed their values.
+        // Add the puts that this write's initial read must have found. This write or an earlier one
+        // has removed their values.
         if op.reads_first() {
             let puts = self.history.iter().filter(|put| {
-                let must_be_found = put.is_visible_to(op, op.end, quorum_replicas(world, self.mix));
+                let must_be_found =
+                    put.is_visible_to(op, op.end, quorum_replica_count(world, self.mix));
                 put.kind == Kind::Put
                     && put.key == op.key
                     && put.acknowledged()
@@ -129,8 +131,8 @@ impl DurabilityChecker<'_> {
             });
             seen.extend(puts.map(|put| put.id));
         }
-        // If a value was seen in one generation of the bucket, it need not be removed from the
-        // next.
+        // Check no removals if the bucket was dropped. The client may have seen the values in an
+        // earlier generation.
         if self.has_drops {
             seen.clear();
         }

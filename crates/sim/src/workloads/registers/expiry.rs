@@ -153,7 +153,8 @@ impl ExpiryChecker {
                 let (absent, hidden) = ends.unwrap_or((u64::MAX, u64::MAX));
                 ends = Some((absent.min(at), hidden));
             }
-            // A wrong clock may have expired the value before it was extended.
+            // After a clock jump, allow any expiry time. A wrong clock may have expired the value
+            // before its TTL was extended.
             let jumped = !world.fault_log.clocks_jumped.is_empty() && ends.or(put.ends).is_some();
             put.ends = if jumped { Some((0, u64::MAX)) } else { ends };
         }
@@ -189,9 +190,9 @@ fn expiry_window(put: &Operation, changes: &[Operation], no_data_loss: bool) -> 
     (absent < u64::MAX || hidden < u64::MAX).then_some((absent, hidden))
 }
 
-/// Returns the earliest time at which one of the `unaware` puts may have removed the value of `put`
-/// as expired. Their reads may have missed an extension, because they failed or used too small a
-/// quorum. The guarantees page documents this exception.
+/// Returns the earliest time at which a put in `unaware` may have treated the value of `put` as
+/// expired and removed it. The reads of these puts failed or used too small a quorum, so they may
+/// have missed a TTL extension. The guarantees page documents this exception.
 fn first_put_after_expiry<'a>(
     put: &Operation,
     unaware: impl Iterator<Item = &'a Operation>,

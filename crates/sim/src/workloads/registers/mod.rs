@@ -71,9 +71,9 @@ impl RegisterWorkload {
         world.schedule(pause, Event::Begin(self.callers(), client));
     }
 
-    /// Handles a put that replaced values which its client did not name. For a put without a
-    /// context, they are treated as if they were in its context. Otherwise the event is ignored, so
-    /// that the oracle reports them as lost.
+    /// Handles a coordinator's report that a put replaced values which its client did not name. If
+    /// the put had no context, records these values as its context. If it had one, ignores the
+    /// report, so that the oracle finds the values lost.
     fn on_overwrite(&mut self, overwrite: &Overwrite) {
         let new = overwrite
             .by
@@ -91,7 +91,8 @@ impl RegisterWorkload {
             .iter_mut()
             .flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));
         for op in in_flight.chain(&mut self.history) {
-            // A session may have seen only an earlier generation of the bucket.
+            // Also accept the report for a put in a session, because the session may have seen only
+            // an earlier generation of the bucket.
             if by.contains(&op.id) && (op.seen.is_none() || op.session.is_some()) {
                 op.seen.get_or_insert_default().extend(&replaced);
             }
@@ -104,7 +105,7 @@ impl RegisterWorkload {
             self.history.extend(client.end(u64::MAX, None));
         }
         self.history.sort_by_key(|op| op.id);
-        let n = quorum_replicas(world, &self.mix);
+        let n = quorum_replica_count(world, &self.mix);
         self.expiries.check_ttls(world, &mut self.history, n);
         waive_guarantees(world, &mut self.history);
     }
@@ -112,7 +113,7 @@ impl RegisterWorkload {
 
 /// Returns the region in which a request to `node` counts its local quorums. Returns `None` for a
 /// bucket change, which needs a majority in every region.
-fn region_of_quorums(request: &Request, node: usize, regions: usize) -> Option<usize> {
+fn local_quorum_region(request: &Request, node: usize, regions: usize) -> Option<usize> {
     // Preference lists start with the first region, so it hosts the write owners of all keys.
     const OWNERS_REGION: usize = 0;
     let needs_owner = |key: &KeyWrite| !matches!(key.condition, None | Some(Condition::Present));
@@ -150,19 +151,19 @@ impl Workload for RegisterWorkload {
             0
         } else if self.mix.has_named_quorums {
             // A keyspace may have so few replicas that fallbacks can replace all of them.
-            quorum_replicas(world, &self.mix)
+            quorum_replica_count(world, &self.mix)
         } else {
             world.cluster.hosts.len() - world.cluster.n
         };
         let replicas = ReplicaCounts {
-            n: quorum_replicas(world, &self.mix),
+            n: quorum_replica_count(world, &self.mix),
             fallbacks,
         };
         let client = &mut self.clients[client];
         let (header, request) =
             client.begin(id, world.now, node, replicas, &self.mix, &mut world.rng);
         if self.mix.is_local {
-            let region = region_of_quorums(&request, node, world.profile.regions);
+            let region = local_quorum_region(&request, node, world.profile.regions);
             for op in client.busy.iter_mut().chain(&mut client.batch) {
                 op.region = region;
             }
@@ -220,7 +221,7 @@ impl Workload for RegisterWorkload {
                 node = coordinator;
             }
             if world.cluster.running_epoch(node).is_none() {
-                // This client does not try another node.
+                // Treat this as a timeout, because this client does not try another node.
                 return self.on_return(world, caller, None);
             }
             world.count("page turned");
@@ -280,7 +281,7 @@ fn mutate_response(world: &World, client: &Client, response: Response) -> Respon
 }
 
 /// The number of replicas among which these clients count their quorums.
-pub(crate) fn quorum_replicas(world: &World, mix: &OperationMix) -> usize {
+pub(crate) fn quorum_replica_count(world: &World, mix: &OperationMix) -> usize {
     if mix.is_local {
         world.profile.copies.into()
     } else if mix.has_named_quorums {

@@ -104,8 +104,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Applies a key's event. Returns a write in it that the client had already seen removed, if
-    /// any.
+    /// Applies an event for a key. If the event contains a write that the client had seen removed
+    /// earlier, returns that write.
     pub(super) fn apply_event(
         &mut self,
         world: &World,

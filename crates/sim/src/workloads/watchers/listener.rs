@@ -213,7 +213,7 @@ impl Listener {
                 request,
             );
         }
-        // A wake-up that is due after the next tick is left for that tick to schedule.
+        // Schedule only wake-ups that are due before the next tick. That tick schedules later ones.
         let is_planned = (world.now + 1..=next_at).contains(&self.wake_at);
         if !is_planned && next_at < world.now + TICK_US {
             self.wake_at = next_at;

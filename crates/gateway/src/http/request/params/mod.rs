@@ -67,8 +67,8 @@ pub(crate) struct Params {
     pub(crate) degraded: bool,
     /// The time to live that the request sets. For a get, it comes from `touch`.
     pub(crate) lifetime: Option<ExpirySpec>,
-    /// Whether `ttl` may only extend the current expiry. Parsing has already applied this flag to
-    /// `lifetime`.
+    /// Whether `ttl` may only extend the current expiry. The parser applies this flag to the
+    /// `lifetime` field.
     extend_only: bool,
     /// The prefix of the keys in a listing.
     pub(crate) prefix: String,
@@ -579,7 +579,7 @@ fn valid_names(operation: Operation) -> Vec<&'static str> {
 /// Suggests the valid parameter closest to a misspelled name. For names of one or two letters, only
 /// a difference in case counts as a typo, because they resemble too many other names.
 fn closest_name(name: &str, operation: Operation) -> Option<&'static str> {
-    // A name this long is not a typo, and the edit distance has quadratic cost.
+    // Suggest nothing for a long name: it is not a typo, and the edit distance has quadratic cost.
     if name.len() > 32 {
         return None;
     }

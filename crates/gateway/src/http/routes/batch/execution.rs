@@ -172,8 +172,9 @@ impl BatchExecution {
             && let Some(first) = self.waiting.first_entry()
         {
             let is_read_ahead = *first.key() != self.next;
-            // The operation whose result is due next waits for memory only if it was rejected and
-            // running operations may be holding that memory.
+            // Read-ahead operations may wait for memory. The operation whose result the client
+            // needs next waits only if the backend rejected it earlier and other operations, which
+            // may hold the memory, are still running.
             let may_wait = is_read_ahead || (first.get().was_rejected && !self.running.is_empty());
             if may_wait
                 && batch.returns_values(first.get().operation)
@@ -187,7 +188,8 @@ impl BatchExecution {
         }
     }
 
-    /// Takes the next result if it is ready, or fails its operation if it is too late to start it.
+    /// Returns the next result if it is ready. If its operation has not started and the deadline is
+    /// too close, fails the operation instead.
     fn take_next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
         if !self.deadline.is_nearly_expired() || self.waiting.remove(&self.next).is_none() {
             return self.done.remove(&self.next);

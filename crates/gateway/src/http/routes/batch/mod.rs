@@ -93,11 +93,11 @@ pub(crate) async fn respond(
         .chain(results)
         .chain(stream::iter([Bytes::from_static(b"\n]}\n")]));
     Ok(if has_values {
-        json_response(chunks)
+        build_json_response(chunks)
     } else {
         // The results are small, so execute all writes before sending the status. Some clients
         // close the connection as soon as they receive it.
-        json_response(stream::iter(chunks.collect::<Vec<Bytes>>().await))
+        build_json_response(stream::iter(chunks.collect::<Vec<Bytes>>().await))
     })
 }
 
@@ -154,13 +154,13 @@ async fn execute_atomic(
         );
     }
     body.push(Bytes::from_static(b"\n]}\n"));
-    let mut response = json_response(stream::iter(body));
+    let mut response = build_json_response(stream::iter(body));
     fencing::attach(&mut response, metadata.token);
     Ok(response)
 }
 
 /// Builds a streaming JSON response from chunks whose memory is already reserved.
-fn json_response(chunks: impl Stream<Item = Bytes> + Send + 'static) -> HttpResponse {
+fn build_json_response(chunks: impl Stream<Item = Bytes> + Send + 'static) -> HttpResponse {
     let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     let mut response = render::ok(render::JSON, body);
     response.extensions_mut().insert(QuotaChargedMarker);

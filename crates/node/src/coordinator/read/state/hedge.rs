@@ -35,7 +35,7 @@ impl ReadState {
     }
 
     /// Whether hedging is finished: the read was hedged already, or must not be hedged.
-    pub(crate) fn is_hedged(&self) -> bool {
+    pub(crate) fn is_hedging_finished(&self) -> bool {
         self.hedge.done
     }
 

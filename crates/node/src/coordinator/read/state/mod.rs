@@ -114,8 +114,8 @@ pub(crate) struct ReadState {
     replies: SmallMap<NodeId, ReadReply>,
     /// Cached digests of the records in `replies`, which are expensive for large records.
     record_digests: SmallMap<NodeId, Digest>,
-    /// Per replica, the dots from the session or from hints that the replica once stored but no
-    /// longer has.
+    /// Per replica, the queried dots that it once stored but no longer has. The queried dots come
+    /// from the session or from hints.
     removed: SmallMap<NodeId, DotSet>,
     /// The disconnected primaries. Reads are idempotent, so they can be retried after a reconnect.
     disconnected: BTreeSet<NodeId>,
@@ -286,8 +286,9 @@ impl ReadState {
         self.attempts.contains_key(&node) && !self.is_lost(node)
     }
 
-    /// Handles a rejection or disconnect. A record that the replica has sent still counts, unless a
-    /// hint caused a repeated query. A digest no longer counts once the record was requested.
+    /// Records that a replica has rejected the query or disconnected. Its earlier record still
+    /// counts, unless it was queried again because of a hint. Its earlier digest counts only if the
+    /// full record was not requested afterwards.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
         let entry = self.replies.entry(node).or_insert(ReadReply::Lost);
         let awaits_record = self.attempts.get(&node).is_some_and(|a| a.whole);
@@ -442,11 +443,11 @@ impl ReadState {
             })?;
             Some((fallback, *primary))
         })?;
-        Some(self.query_in_place_of(now, fallback, primary))
+        Some(self.query_fallback_for_primary(now, fallback, primary))
     }
 
     /// Like [`ReadState::query`], for the hints of a fallback.
-    fn query_in_place_of(
+    fn query_fallback_for_primary(
         &mut self,
         now: Time,
         fallback: ReplicaNode,
@@ -572,7 +573,8 @@ impl ReadState {
         for (node, record) in self.records() {
             let usable = self.without_stale_hints(node, record);
             ignores_part |= matches!(usable, Cow::Owned(_));
-            // Most reads have one record, which may be large.
+            // Borrow the first record instead of copying it. It may be large, and is usually the
+            // only one.
             if merged.is_empty() {
                 merged = usable;
             } else if merged != usable {
@@ -581,9 +583,11 @@ impl ReadState {
         }
         let mut repairs = Vec::new();
         // Skip repair if all replicas have the same values, even if their tombstones differ, so
-        // that reading a healthy key writes nothing. Also skip it if the read ignores part of a
-        // hint, or a replica could get a value without the tombstones of what it replaced. Hinted
-        // handoff delivers both.
+        // that reading a healthy key writes nothing.
+        //
+        // Also skip repair if the read ignored part of a hint. Otherwise, repair could send a value
+        // without the tombstones of the values that it replaced. Hinted handoff delivers the value
+        // together with those tombstones.
         if self.digests().len() > 1 && !ignores_part {
             for (node, reply) in &self.replies {
                 // Fallbacks are not repaired, because a hint is not their own data.

@@ -80,9 +80,9 @@ impl ReadState {
         if session.shown.is_empty() {
             return DotSet::new();
         }
-        // A replica that lacks one of the values sends its record even if only a digest was
-        // requested. If all replies agree and one is a digest, no value can therefore be missing.
-        // If they differ, a digest proves nothing.
+        // If all replies agree and one is a digest, no value is missing, because a replica that
+        // lacks a session value always sends its full record. If the replies differ, a digest
+        // proves nothing.
         let has_digest = self
             .replies
             .values()
@@ -114,10 +114,11 @@ impl ReadState {
                 let report = self.removed.get(node);
                 report.cloned().unwrap_or_default()
             });
-            // A tombstone is purged only after every replica has seen the delete (rule R15). If one
-            // of these replicas never had the value, it was therefore not deleted, and a replica
-            // that has not replied may still have it. Once all replicas have replied, one report
-            // suffices, because there is no other replica to query.
+            // While some primaries have not replied, a value counts as deleted only if every reply
+            // reports it as removed. Tombstones are purged only after all replicas have seen the
+            // delete (rule R15), so a replica that never had the value proves that it was not
+            // deleted. Once all primaries have replied, one report suffices, because no replica is
+            // left to query.
             let deleted = if primaries.len() < replica_count {
                 reports.reduce(|one, other| one.intersection(&other))
             } else {
@@ -165,7 +166,7 @@ impl ReadState {
                 .filter(|f| !self.fallbacks.contains(f.node))
                 .collect();
             for fallback in rest {
-                queries.push(self.query_in_place_of(now, fallback, primary));
+                queries.push(self.query_fallback_for_primary(now, fallback, primary));
             }
         }
         queries
@@ -195,7 +196,7 @@ impl ReadState {
         holders.retain(|holder| !self.attempts.contains_key(&holder.node));
         holders
             .into_iter()
-            .map(|holder| self.query_in_place_of(now, holder, primary))
+            .map(|holder| self.query_fallback_for_primary(now, holder, primary))
             .collect()
     }
 
@@ -235,7 +236,7 @@ impl ReadState {
             return session.after_converged_read(rules, record, now_ms);
         }
         let mut session = session.clone();
-        session.note_hints_on(self.hint_holders());
+        session.add_hint_holders(self.hint_holders());
         session.read(rules, record, now_ms)
     }
 

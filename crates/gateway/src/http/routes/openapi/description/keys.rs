@@ -132,7 +132,7 @@ pub(super) fn get_key() {}
     ),
     request_body(
         description = "The value. Any `Content-Type` is accepted and stored with it.",
-        // The second type has no schema. So generated clients in TypeScript accept any body.
+        // `text/plain` has no schema, so that generated TypeScript clients accept any body.
         content((inline(ValueBytes) = "application/octet-stream"), ("text/plain")),
     ),
     responses(

@@ -74,7 +74,8 @@ const HEADERS: [(&str, Option<&str>, &str); 5] = [
     ),
     (
         FENCING_TOKEN,
-        // All single-key requests accept this parameter, and listings do not.
+        // Use `degraded` to select the single-key operations: they all accept this parameter, and
+        // listings do not.
         Some("degraded"),
         "Fencing token for a write to a linearizable bucket. Strictly increasing per key.",
     ),
@@ -235,7 +236,8 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = &mut Operation> {
 fn add_common_responses(operation: &mut Operation) {
     let responses = &mut operation.responses.responses;
     responses.extend(problems::error_response_references(&INPUT_CHECKS));
-    // Only the public operations set `security`. They need no token, so their list is empty.
+    // Add the authentication errors unless the operation is public. Only public operations set
+    // `security` (to an empty list).
     if operation.security.is_none() {
         responses.extend(problems::error_response_references(&CLIENT_CHECKS));
     }

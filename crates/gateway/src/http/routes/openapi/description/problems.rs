@@ -152,7 +152,7 @@ fn component_name(status: StatusCode) -> String {
 pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
     let mut kinds: BTreeMap<StatusCode, Vec<String>> = BTreeMap::new();
     for &kind in ProblemKind::ALL {
-        // No operation documents the statuses of these two problem kinds.
+        // Skip these two problem kinds, because no operation documents their statuses.
         if matches!(kind, ProblemKind::Internal | ProblemKind::MethodNotAllowed) {
             continue;
         }
