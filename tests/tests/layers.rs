@@ -99,6 +99,7 @@ fn coordinator_imports_follow_the_layers() {
 #[test]
 fn context_imports_follow_the_layers() {
     let layers = &[
+        "freshness",
         "NodeContext Peer Waiter",
         "backlog lag_probe reconcile timeouts tombstone_count",
         "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler",
@@ -145,7 +146,7 @@ fn protocol_imports_follow_the_layers() {
 #[test]
 fn report_imports_follow_the_layers() {
     let layers = &[
-        "alteration fixtures machines moves nodes warning",
+        "addresses alteration fixtures machines moves nodes warning",
         "availability keyspace_purge regions staged stalls",
         "health progress",
         "overview",
