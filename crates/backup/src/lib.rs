@@ -1,10 +1,10 @@
 //! Incremental, encrypted logical backups, stored as sorted runs like an LSM tree (O'Neil et al.,
 //! 1996), in object storage or in a directory.
 //!
-//! [`create`] reads all buckets through a client, with strict quorums, while the cluster is online.
-//! It stores one merged copy of each key. [`restore`] writes a backup into a cluster of any size.
-//! [`verify`] and [`prune`] check and delete backups. The command `quorate backup` and the nodes
-//! use these functions.
+//! [`create()`] reads all buckets through a client, with strict quorums, while the cluster is
+//! online. It stores one merged copy of each key. [`restore()`] writes a backup into a cluster of
+//! any size. [`verify()`] and [`prune()`] check and delete backups. The command `quorate backup`
+//! and the nodes use these functions.
 //!
 //! # Format
 //!
@@ -33,7 +33,7 @@
 //! not upload them again.
 //!
 //! Data files are immutable, so several backups can run concurrently. An interrupted backup leaves
-//! only unreferenced files, which [`prune`] deletes.
+//! only unreferenced files, which [`prune()`] deletes.
 //!
 //! Everything is compressed, padded, and then encrypted with a [`Key`] that only the operator has.
 //!

@@ -95,7 +95,7 @@ pub(crate) mod sixteen_bytes {
 }
 
 /// Encodes node ids as numbers. A number takes one byte if `quorate init` numbered the nodes.
-/// [`NodeId`] itself is encoded in ten bytes.
+/// [`NodeId`](quorate_ring::NodeId) itself is encoded in ten bytes.
 pub(crate) mod node_numbers {
     use quorate_ring::NodeId;
     use serde::{Deserialize, Deserializer, Serializer};

@@ -10,8 +10,8 @@
 //!
 //! A layout is an immutable value. It depends only on its inputs, and not on their order, so every
 //! machine computes the same one. Layouts are numbered. When the cluster changes, [`Layout::next`]
-//! makes a new layout that moves as few replicas as the balance allows. [`diff`] lists what moved.
-//! [`Layout::next_altered`] also changes the [`Replication`] of keyspaces.
+//! makes a new layout that moves as few replicas as the balance allows. [`diff()`] lists what
+//! moved. [`Layout::next_altered`] also changes the [`Replication`] of keyspaces.
 //!
 //! ```
 //! use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Keyspace};

@@ -361,7 +361,7 @@ pub struct Sender {
 
 impl Sender {
     /// Queues a frame and returns at once. Frames that are queued before the runtime next polls the
-    /// connection's writer are sent together. Frames up to [`INLINE_MAX`](crate::INLINE_MAX) bytes
+    /// connection's writer are sent together. Frames up to [`INLINE_MAX`] bytes
     /// arrive in order among themselves. Larger ones may overtake others, and may be overtaken.
     ///
     /// `Ok` means that the frame was queued, not that it was delivered. If the connection ends, it

@@ -7,7 +7,7 @@
 //! - [`world`]: three replicas, the messages between them, and the faults.
 //! - [`vote`] and [`read_repair`]: the outcome of a missing-value check, and read repair.
 //! - [`explore`]: the steps that the model checker may take, and when two worlds are equal.
-//! - [`check_invariants`]: the invariants of every reachable world.
+//! - [`invariants`]: the invariants of every reachable world.
 //! - [`rules`]: the rules that can be left out. The checker must find a counter-example for each
 //!   such mutant.
 //! - [`run`]: runs the model checker and reports the result.

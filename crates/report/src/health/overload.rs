@@ -42,8 +42,8 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
     overloaded.into_iter().chain(overdue)
 }
 
-/// Returns notes about the clients that have reached a resource limit. These are not warnings,
-/// because any client could then make `status --check` fail.
+/// Returns notes about the clients that have reached a resource limit. Their severity is `info`,
+/// so that no client can make `status --check` fail.
 pub(crate) fn client_limit_notes(nodes: &[NodeOverview]) -> Vec<Warning> {
     let mut notes = Vec::new();
     for node in nodes {

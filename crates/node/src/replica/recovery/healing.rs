@@ -451,7 +451,7 @@ impl<W> Replica<W> {
         Ok(())
     }
 
-    /// Records a loss of state. See [`RollbackDetector::record_loss`].
+    /// Records a loss of state. See `RollbackDetector::record_loss`.
     pub(crate) fn record_loss(&mut self, before: u64) {
         let mut batch = Batch::new();
         self.rollback.record_loss(before, &mut batch);

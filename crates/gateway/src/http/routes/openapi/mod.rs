@@ -1,7 +1,7 @@
 //! Serves the OpenAPI document of the HTTP API, at `/openapi.json`.
 //!
 //! The document is the committed file `docs/reference/openapi.json`, so building the server needs
-//! no generator. The tests generate it from [`description`], and fail if the file is out of date.
+//! no generator. The tests generate it from `description`, and fail if the file is out of date.
 
 #[cfg(test)]
 mod description;
