@@ -39,6 +39,18 @@ fn link(overview: &Value, from: &str, to: &str) -> Value {
     link.expect("a node of the region answered").clone()
 }
 
+/// Returns the status that one node reports. Retries, because a dial fails if a busy machine does
+/// not schedule the node for 800 ms.
+fn poll_status(cluster: &Cluster, endpoint: &str) -> Value {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let output = cluster.cli(&["status", "-o", "json", "--endpoint", endpoint]);
+        if !output.stderr.contains("did not respond") || Instant::now() >= deadline {
+            return output.expect(0).json();
+        }
+    }
+}
+
 /// With `--nocapture`, the test prints the output of `quorate status` for the documentation.
 #[test]
 #[ignore = "slow"]
@@ -46,13 +58,12 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let mut cluster = Cluster::init_as(NODES, 0, &["--regions", "eu,us,ap"]);
     let network = network::between(&cluster, NODES, 1);
     spread(&network);
-    cluster.start_all();
+    // The shaper identifies clients by port. A client that reuses the port of a readiness check
+    // inherits its place, so that place must not be in `ap`.
     network.place_clients(EU);
+    cluster.start_all();
     let node_1 = cluster.address(EU);
-    let overview = || {
-        let asked = cluster.cli(&["status", "-o", "json", "--endpoint", &node_1]);
-        asked.expect(0).json()
-    };
+    let overview = || poll_status(&cluster, &node_1);
     let from_eu_to_ap = || link(&overview(), "eu", "ap");
     let lag_ms = || from_eu_to_ap()["lag_ms"].as_u64().expect("a number");
     let table = |when: &str| {
