@@ -1,14 +1,4 @@
-//! The benchmarks are in `benches/benches/`. Run one with `cargo bench -p quorate-benches --bench
-//! codec`.
-//!
-//! - `codec` measures the encoding of messages, with criterion.
-//! - `gateway` measures HTTP requests without a network, with criterion.
-//! - `client`, `cores`, `groups`, `maintenance` and `overwrites` start server processes, and take
-//!   minutes.
-//! - `scale` does the same with millions of keys, and takes hours.
-//! - `latency` measures overload, background work and faulty nodes, and takes more than an hour.
-//!
-//! This crate measures the CPU time of requests to such processes. Other processes on the machine
+//! This crate measures the CPU time of requests to server processes. Other processes on the machine
 //! affect latency and throughput, but CPU time much less.
 
 use std::fs;

@@ -1,5 +1,5 @@
 //! Clients that try to fill the memory of a node, or to keep it busy. These tests count bytes and
-//! requests. `benches/measure-redis` measures the time.
+//! requests, not time.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
