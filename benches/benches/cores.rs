@@ -2,96 +2,93 @@
 //! node on one core.
 //!
 //! ```text
-//! cargo build --release && cargo bench -p quorate-benches --bench cores
+//! cargo build --release -p quorate-cli
+//! cargo bench -p quorate-benches --bench cores
 //! ```
 //!
-//! Each node has a client of its own, which shares the node's cores. `taskset` chooses the cores.
-//! Each load runs for `BENCH_SECONDS` (3), and each pair of measurements is repeated, because other
-//! programs use the machine, too.
+//! Each node has its own client, which shares the node's cores. `taskset` selects the cores. Each
+//! load runs for `BENCH_SECONDS` (3), with `BENCH_IN_FLIGHT` (256) requests per client. Any failed
+//! request ends the benchmark, so lower that number if a slow machine sheds load. Each pair of
+//! measurements runs `BENCH_RUNS` (5) times, because other programs also use the machine.
 
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_benches::arguments;
-use quorate_tests::{Cluster, Process, quorate};
-use serde_json::Value as Json;
+use quorate_benches::cluster::{BenchReport, command, start_machines};
+use quorate_benches::{Distribution, options};
+use quorate_tests::Process;
 
-const ROUNDS: usize = 5;
-const IN_FLIGHT: &str = "256";
-const KINDS: [&str; 2] = ["put", "get"];
-/// The timeout for one load.
-const BOUND: Duration = Duration::from_secs(120);
+const OPERATIONS: [&str; 2] = ["put", "get"];
+const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() {
-    if arguments("cores").is_none() {
+    if options::arguments("cores").is_none() {
         return;
     }
-    let seconds = std::env::var("BENCH_SECONDS").unwrap_or_else(|_| "3".to_owned());
     for durability in ["fsync", "os"] {
         let mut ratios: [Vec<f64>; 2] = Default::default();
-        for _ in 0..ROUNDS {
-            let [one, two] = [1, 2].map(|nodes| requests_per_second(nodes, durability, &seconds));
-            for (kind, ratios) in ratios.iter_mut().enumerate() {
+        for _ in 0..options::number("BENCH_RUNS", 5) {
+            let one = requests_per_second(1, durability);
+            let two = requests_per_second(2, durability);
+            for (index, operation) in OPERATIONS.iter().enumerate() {
                 println!(
-                    "{durability}, {}: {:.0} and {:.0} per second",
-                    KINDS[kind], one[kind], two[kind]
+                    "{durability}, {operation}: {:.0} and {:.0} per second",
+                    one[index], two[index]
                 );
-                ratios.push(two[kind] / one[kind]);
+                ratios[index].push(two[index] / one[index]);
             }
         }
-        for (kind, mut ratios) in KINDS.iter().zip(ratios) {
-            ratios.sort_by(f64::total_cmp);
+        for (operation, ratios) in OPERATIONS.iter().zip(ratios) {
+            let ratios: Distribution = ratios.into_iter().collect();
             println!(
-                "{durability}, {kind}: {:.2} times as many (median; {:.2} to {:.2})",
-                ratios[ROUNDS / 2],
-                ratios[0],
-                ratios[ROUNDS - 1]
+                "{durability}, {operation}: {:.2} times as many (median; {:.2} to {:.2})",
+                ratios.median(),
+                ratios.min(),
+                ratios.max()
             );
         }
     }
 }
 
 /// Starts a machine with this number of nodes and cores. Returns its puts and gets per second.
-fn requests_per_second(nodes: u16, durability: &str, seconds: &str) -> [f64; 2] {
+fn requests_per_second(nodes: u16, durability: &str) -> [f64; 2] {
     let cores = if nodes == 1 { "0" } else { "0,1" };
-    let mut cluster = Cluster::init_as(nodes, 0, &["--nodes-per-machine", &nodes.to_string()]);
-    let file = if nodes == 1 { "node-1" } else { "machine-1" };
-    let config = cluster
-        .client_config()
-        .with_file_name(format!("{file}.toml"));
-    let mut server = Command::new(quorate());
-    server.args(["server", "--config"]).arg(config);
-    server.args(["--durability", durability]);
-    cluster.start_node_as(1, &mut on_cores(cores, &server));
+    let (cluster, _) = start_machines(1, nodes, |mut server| {
+        pin_to_cores(cores, server.args(["--durability", durability]))
+    });
     cluster.ok(&["ready", "--timeout", "30s"]);
-    KINDS.map(|kind| {
-        let arguments = ["bench", "--mix", kind, "--in-flight", IN_FLIGHT];
-        let mut clients: Vec<Process> = (0..nodes)
-            .map(|number| {
-                let mut bench = cluster.command(&arguments);
-                bench.args(["--seconds", seconds, "-o", "json"]);
-                let name = format!("{kind}-{number}");
-                Process::start(&mut on_cores(cores, &bench), cluster.dir(), &name)
-            })
-            .collect();
-        let responded = clients.iter_mut().map(|client| {
-            let status = client.ended(BOUND);
-            assert!(status.success(), "{}", client.log());
-            let report: Json = serde_json::from_str(&client.stdout()).expect("a report in JSON");
-            let run = &report["runs"][0]["total"];
-            assert_eq!(run["failed"], 0, "{run}");
-            run["per_second"].as_f64().expect("a number")
-        });
-        responded.sum()
+    let seconds = options::seconds(3).as_secs();
+    let in_flight = options::number("BENCH_IN_FLIGHT", 256);
+    OPERATIONS.map(|operation| {
+        let load =
+            format!("bench --mix {operation} --in-flight {in_flight} --seconds {seconds} -o json");
+        let mut clients = Vec::new();
+        for number in 0..nodes {
+            let mut bench = pin_to_cores(cores, &command(&cluster, &load));
+            let name = format!("{operation}-{number}");
+            clients.push(Process::start(&mut bench, cluster.dir(), &name));
+        }
+        let mut total = 0.0;
+        for mut client in clients {
+            assert!(client.ended(LOAD_TIMEOUT).success(), "{}", client.log());
+            let report = BenchReport::parse(&client.stdout());
+            assert_eq!(report.failed, 0.0, "{report:?}");
+            total += report.per_second;
+        }
+        total
     })
 }
 
-/// The same command, restricted to these cores.
-fn on_cores(cores: &str, command: &Command) -> Command {
+/// Returns the same command, restricted to these cores.
+fn pin_to_cores(cores: &str, command: &Command) -> Command {
     let mut pinned = Command::new("taskset");
     pinned.args(["-c", cores]).arg(command.get_program());
     pinned.args(command.get_args());
-    let variables = command.get_envs();
-    pinned.envs(variables.filter_map(|(name, value)| Some((name, value?))));
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => pinned.env(name, value),
+            None => pinned.env_remove(name),
+        };
+    }
     pinned
 }

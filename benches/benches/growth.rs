@@ -1,24 +1,28 @@
-//! Counts the messages and syncs of a node in clusters of three sizes. Then measures how long
-//! ninety nodes take to connect to each other, to add ten more, and to converge:
+//! Counts the messages and syncs per node in simulated clusters of 10 and 100 nodes:
 //! `cargo bench -p quorate-benches --bench growth`.
 //!
 //! It runs in virtual time, so the figures are the same on every machine.
 
+use quorate_benches::{Table, options};
+
 fn main() {
-    for nodes in [10, 100, 1_000] {
+    if options::arguments("growth").is_none() {
+        return;
+    }
+    let mut table = Table::new([
+        "nodes",
+        "messages/s, idle",
+        "messages/s, under load",
+        "syncs/s, under load",
+    ]);
+    for nodes in [10, 100] {
         let [idle, loaded] = quorate_sim::measure_steady_load(nodes);
-        println!("{nodes} nodes: idle {idle:.2?}, with puts {loaded:.2?}");
+        table.add_row(vec![
+            nodes.to_string(),
+            format!("{:.1}", idle.messages),
+            format!("{:.1}", loaded.messages),
+            format!("{:.1}", loaded.syncs),
+        ]);
     }
-    for seed in 0..3 {
-        let (stages, violations) = quorate_sim::measure_growth(seed);
-        for stage in stages {
-            let took = stage.took.as_secs_f64();
-            let megabytes = stage.bytes as f64 / 1e6;
-            println!(
-                "seed {seed}: {} after {took:.1} s, {} messages, {megabytes:.1} MB",
-                stage.what, stage.messages
-            );
-        }
-        assert!(violations.is_empty(), "{violations:#?}");
-    }
+    print!("{table}");
 }

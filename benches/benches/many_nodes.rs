@@ -1,100 +1,84 @@
-//! Measures the steady cost of a node in clusters of three processes with more and more nodes.
+//! Measures the steady-state cost per node in a large cluster of three processes.
 //!
 //! ```text
-//! cargo build --release && cargo bench -p quorate-benches --bench many_nodes [-- NODES...]
+//! cargo build --release -p quorate-cli
+//! cargo bench -p quorate-benches --bench many_nodes -- [NODES]...
 //! ```
+//!
+//! The default is 96 nodes. Each measurement runs for `BENCH_SECONDS` (20).
 
-use std::process::Command;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use quorate_benches::arguments;
-use quorate_tests::{Cluster, quorate, wait_until};
-use serde_json::Value as Json;
+use quorate_benches::cluster::{BenchReport, command, start_machines};
+use quorate_benches::options;
+use quorate_benches::process::{measure_cores, memory};
+use quorate_tests::{Cluster, run, wait_until};
 
-/// The length of each measurement.
-const TIME: Duration = Duration::from_secs(20);
+const MACHINES: u16 = 3;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 const PUTS_PER_SECOND: u64 = 200;
 
 fn main() {
-    let Some(sizes) = arguments("many_nodes") else {
+    let Some(sizes) = options::arguments("many_nodes") else {
         return;
     };
-    let mut sizes: Vec<u16> = sizes
-        .iter()
-        .map(|size| size.parse().expect("a number"))
-        .collect();
     if sizes.is_empty() {
-        sizes = vec![3, 12, 48, 96];
+        measure(96);
     }
-    sizes.into_iter().for_each(measure);
+    for size in sizes {
+        measure(size.parse().expect("a number of nodes"));
+    }
 }
 
 fn measure(nodes: u16) {
-    let per_machine = (nodes / 3).to_string();
-    let mut cluster = Cluster::init_as(nodes, 0, &["--nodes-per-machine", &per_machine]);
-    let began = Instant::now();
-    let pids = [1, 2, 3].map(|machine| {
-        let file = if nodes == 3 { "node" } else { "machine" };
-        let config = cluster
-            .client_config()
-            .with_file_name(format!("{file}-{machine}.toml"));
-        cluster.start_node_as(
-            machine,
-            Command::new(quorate())
-                .args(["server", "--config"])
-                .arg(config),
-        );
-        cluster.node(machine).id()
-    });
-    let is_healthy = || {
-        std::thread::sleep(Duration::from_secs(1));
-        let checked = cluster.command(&["status", "--check"]).output();
-        checked.is_ok_and(|checked| checked.status.success())
-    };
-    assert!(
-        wait_until(6 * TIME, is_healthy),
-        "{nodes} nodes do not become healthy"
+    assert_eq!(
+        nodes % MACHINES,
+        0,
+        "NODES must be a multiple of {MACHINES}"
     );
+    let duration = options::seconds(20);
+    let (cluster, pids) = start_machines(MACHINES, nodes / MACHINES, |server| server);
+    let began = Instant::now();
+    let is_healthy = wait_until(STARTUP_TIMEOUT, || {
+        sleep(Duration::from_secs(1));
+        cluster.cli(&["status", "--check"]).code == Some(0)
+    });
+    assert!(is_healthy, "{nodes} nodes did not become healthy");
     println!("{nodes} nodes: healthy after {:.0?}", began.elapsed());
 
-    // Gossip still spreads the start.
-    std::thread::sleep(TIME / 2);
-    let cpu_ms = || 10.0 * (sum_of(&pids, "stat", 13) + sum_of(&pids, "stat", 14));
-    let before = cpu_ms();
-    std::thread::sleep(TIME);
+    // Wait for the gossip about the startup to end.
+    sleep(duration / 2);
+    let cores = measure_cores(&pids, duration);
+    let resident_bytes: u64 = pids
+        .iter()
+        .map(|pid| memory(*pid).expect("the process runs").resident_bytes)
+        .sum();
     println!(
-        "  an idle node: {:.1} ms of CPU a second, {:.0} MiB",
-        (cpu_ms() - before) / TIME.as_secs_f64() / f64::from(nodes),
-        sum_of(&pids, "statm", 1) / 256.0 / f64::from(nodes)
+        "  an idle node: {:.1} ms of CPU per second, {} MiB",
+        cores * 1e3 / f64::from(nodes),
+        (resident_bytes / u64::from(nodes)) >> 20
     );
 
-    let syncs = || -> i64 {
-        let of = |node| cluster.metric(node, "quorate_storage_syncs_total");
-        (1..=nodes).map(|node| of(node).expect("it responds")).sum()
-    };
-    let before = syncs();
-    let seconds = TIME.as_secs();
+    let syncs_before = total_syncs(&cluster, nodes);
+    let seconds = duration.as_secs();
     let load =
         format!("bench --mix put --rate {PUTS_PER_SECOND} --warmup 0 --seconds {seconds} -o json");
-    let done = cluster
-        .command(&load.split(' ').collect::<Vec<_>>())
-        .output();
-    let report: Json = serde_json::from_slice(&done.expect("it runs").stdout).expect("a report");
-    let per_put = (syncs() - before) as f64 / (PUTS_PER_SECOND * seconds) as f64;
+    let report = BenchReport::parse(run(&mut command(&cluster, &load)).text());
+    let syncs = total_syncs(&cluster, nodes) - syncs_before;
     println!(
-        "  {per_put:.1} syncs for a put: {}",
-        report["runs"][0]["total"]
+        "  {PUTS_PER_SECOND} puts per second: {} failed; {:.1} syncs per put; p50 {:.1} ms, \
+         p99 {:.1} ms",
+        report.failed,
+        syncs as f64 / (PUTS_PER_SECOND * seconds) as f64,
+        report.p50_ms,
+        report.p99_ms
     );
 }
 
-/// Adds up one field of a file in `/proc`. Times are in ticks of 10 ms, and sizes in pages of 4
-/// KiB.
-fn sum_of(pids: &[u32], file: &str, field: usize) -> f64 {
-    let of = |pid| -> Option<f64> {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
-        text.split(' ').nth(field)?.parse().ok()
-    };
-    pids.iter()
-        .map(|pid| of(pid).expect("the process runs"))
-        .sum()
+fn total_syncs(cluster: &Cluster, nodes: u16) -> i64 {
+    (1..=nodes)
+        .map(|node| cluster.metric(node, "quorate_storage_syncs_total"))
+        .sum::<Option<i64>>()
+        .expect("the nodes respond")
 }

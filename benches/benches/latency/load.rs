@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use quorate_benches::client::runtime;
 use quorate_tests::RedisClient;
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -23,7 +24,7 @@ use rustix::time::{
 use tokio::io::unix::AsyncFd;
 use tokio::task::{LocalSet, spawn_local};
 
-use crate::nodes::{BUCKET, LARGE_SET, SETS, VALUE_BYTES, key, runtime};
+use crate::nodes::{BUCKET, LARGE_SET, SETS, VALUE_BYTES, key};
 use crate::pool::Pool;
 use crate::samples::{Sample, Samples, Summary};
 

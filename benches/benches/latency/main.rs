@@ -2,7 +2,7 @@
 //! machine. Prints each figure beside its aim, and plots latency over time.
 //!
 //! ```text
-//! cargo build --release
+//! cargo build --release -p quorate-cli
 //! cargo bench -p quorate-benches --bench latency -- [ROW]...
 //! ```
 //!
@@ -22,8 +22,6 @@
 //!   credential sends 50 requests a second.
 //! - `large-set`, `redis-large-set`: 300 connections read one set of 8,000 members for 30 s. The
 //!   figures are those of the second credential.
-//! - `slow-machine`: beside a busy loop, overwrites at half of the peak that is left, for up to ten
-//!   intervals. It runs once.
 //! - `new-peak`: the peak of another new cluster, against the first one. It shows how much the
 //!   speed of the machine has changed since then.
 //! - `scrub`: the calm load while the nodes scrub all partitions. The scrub interval is 30 s, and
@@ -57,9 +55,7 @@ mod report;
 mod rows;
 mod samples;
 
-use std::time::Duration;
-
-use quorate_benches::{arguments, setting};
+use quorate_benches::options;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::nodes::{BenchCluster, ClusterSetup};
@@ -74,7 +70,7 @@ type Row = (
     fn(&mut BenchCluster, f64) -> RunResult,
 );
 
-const ROWS: [Row; 19] = [
+const ROWS: [Row; 18] = [
     ("peak", ClusterSetup::Default, None, rows::peak),
     ("calm", ClusterSetup::Default, None, rows::calm),
     ("export", ClusterSetup::Default, Some("calm"), rows::export),
@@ -122,12 +118,6 @@ const ROWS: [Row; 19] = [
         None,
         rows::redis_large_set,
     ),
-    (
-        "slow-machine",
-        ClusterSetup::Default,
-        None,
-        rows::slow_machine,
-    ),
     ("new-peak", ClusterSetup::New, Some("peak"), rows::new_peak),
     ("scrub", ClusterSetup::Scrubbing, Some("calm"), rows::scrub),
     ("killed", ClusterSetup::Faulty, None, rows::killed),
@@ -152,7 +142,7 @@ const ROWS: [Row; 19] = [
 ];
 
 fn main() {
-    let Some(wanted) = arguments("latency") else {
+    let Some(wanted) = options::arguments("latency") else {
         return;
     };
     for name in &wanted {
@@ -164,7 +154,7 @@ fn main() {
     tempfile::env::override_temp_dir(&nodes::real_disk().unwrap_or("/dev/shm".into()))
         .expect("it is set only once");
 
-    let peak = setting("BENCH_PEAK", 0);
+    let peak = options::number("BENCH_PEAK", 0);
     let given = |name| (name == "peak" && peak > 0).then_some(peak as f64);
     let is_wanted = |name| wanted.is_empty() || wanted.iter().any(|wanted| wanted == name);
     let is_needed = |name| {
@@ -173,18 +163,14 @@ fn main() {
                 .iter()
                 .any(|row| is_wanted(row.0) && row.2 == Some(name))
     };
-    let mut report = Report::default();
+    let mut report = Report::new();
     let mut cluster: Option<BenchCluster> = None;
     for (name, setup, reference, measure) in ROWS {
         if !is_wanted(name) && !is_needed(name) {
             continue;
         }
         let reference = reference.and_then(|row| given(row).or(report.first_figure(row)));
-        let count = if matches!(name, "sustained" | "slow-machine") {
-            1
-        } else {
-            runs()
-        };
+        let count = if name == "sustained" { 1 } else { runs() };
         let runs = (1..=count).map(|number| {
             eprintln!("{name}, run {number} of {count}");
             cluster.take_if(|nodes| !nodes.is_reusable_for(setup));
@@ -198,14 +184,9 @@ fn main() {
 }
 
 fn runs() -> u64 {
-    setting("BENCH_RUNS", 3).max(1)
+    options::number("BENCH_RUNS", 3).max(1)
 }
 
 fn keys() -> u64 {
-    setting("BENCH_KEYS", 300_000)
-}
-
-/// The length of a step.
-fn seconds(default: u64) -> Duration {
-    Duration::from_secs(setting("BENCH_SECONDS", default))
+    options::number("BENCH_KEYS", 300_000)
 }

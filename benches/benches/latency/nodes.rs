@@ -3,21 +3,18 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::Command;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use quorate_benches::cpu_of;
-use quorate_client::{Bucket, Client, ClientConfig, Kind, Quorum};
+use quorate_benches::client::{Batch, bulk_load, with_bucket, with_client};
+use quorate_benches::cluster::command;
+use quorate_benches::options::{self, seconds};
+use quorate_benches::process::{IDLE_CORES, cpu_time, measure_cores};
+use quorate_client::Kind;
 use quorate_tests::network::{self, Network};
 use quorate_tests::{Cluster, CommandOutput, RedisClient, disk, free_address, run, wait_until};
-use rand::{RngCore, SeedableRng};
-use rand_chacha::ChaCha8Rng;
-use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinSet;
 
 use crate::load::Tenant;
-use crate::{keys, runs, seconds};
+use crate::{keys, runs};
 
 pub(crate) const BUCKET: &str = "b";
 /// The bucket and the key of the large set. Redis clients have a set with the same key.
@@ -27,9 +24,6 @@ const LARGE_SET_MEMBERS: usize = 8_000;
 pub(crate) const VALUE_BYTES: usize = 1024;
 /// The keys of a group, which one batch stores. Larger groups would fill the partitions unevenly.
 const GROUP: u64 = 100;
-const BATCHES_IN_FLIGHT: usize = 6;
-/// How often a batch is sent before the benchmark gives up.
-const ATTEMPTS: u32 = 30;
 /// The place of the subject among the members.
 const SUBJECT: usize = 2;
 /// Garbage collection or a scrub may keep the nodes busy for longer than this.
@@ -57,18 +51,11 @@ pub(crate) struct BenchCluster {
 }
 
 pub(crate) fn real_disk() -> Option<PathBuf> {
-    std::env::var_os("BENCH_DISK").map(PathBuf::from)
+    options::path("BENCH_DISK")
 }
 
 pub(crate) fn key(number: u64) -> String {
     format!("{:08x}/{:02}", number / GROUP, number % GROUP)
-}
-
-pub(crate) fn runtime() -> Runtime {
-    Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
 }
 
 impl BenchCluster {
@@ -181,21 +168,16 @@ impl BenchCluster {
         self.tenants[1].clone()
     }
 
-    fn command(&self, line: &str) -> Command {
-        let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>());
-        command.current_dir(self.cluster.dir());
-        command
-    }
-
     /// Runs a command of `quorate` in the cluster's directory. It must succeed.
     pub(crate) fn run(&self, line: &str) -> CommandOutput {
-        run(&mut self.command(line)).expect(0)
+        run(&mut command(&self.cluster, line)).expect(0)
     }
 
     /// Runs `quorate status --check` at node 1.
     pub(crate) fn status(&self) -> CommandOutput {
         let address = self.cluster.address(1);
-        run(&mut self.command(&format!("status --check -o json --endpoint {address}")))
+        let line = format!("status --check -o json --endpoint {address}");
+        run(&mut command(&self.cluster, &line))
     }
 
     /// The value of a metric on each member.
@@ -214,21 +196,23 @@ impl BenchCluster {
         files.into_iter().max().unwrap_or(0)
     }
 
-    /// The CPU time of all members so far.
-    pub(crate) fn cpu(&mut self) -> Duration {
-        let pids = self
-            .members
+    fn pids(&mut self) -> Vec<u32> {
+        self.members
             .iter()
-            .map(|node| self.cluster.node(*node).id());
-        cpu_of(&pids.collect::<Vec<_>>())
+            .map(|node| self.cluster.node(*node).id())
+            .collect()
     }
 
-    /// Waits until the nodes use less than a fifth of a core, because earlier work has ended.
+    /// Returns the total CPU time of the members.
+    pub(crate) fn cpu_time(&mut self) -> Duration {
+        cpu_time(&self.pids())
+    }
+
+    /// Waits until the nodes have finished earlier work.
     pub(crate) fn settle(&mut self) {
+        let pids = self.pids();
         let is_quiet = wait_until(SETTLE_MAX, || {
-            let before = self.cpu();
-            sleep(Duration::from_secs(1));
-            self.cpu() - before < Duration::from_millis(200)
+            measure_cores(&pids, Duration::from_secs(1)) < IDLE_CORES
         });
         if !is_quiet {
             eprintln!("  the nodes are still busy");
@@ -240,13 +224,8 @@ impl BenchCluster {
         let members: Vec<_> = (0..LARGE_SET_MEMBERS)
             .map(|n| format!("member-{n:05}"))
             .collect();
-        runtime().block_on(async {
-            let sets = self
-                .connect()
-                .await
-                .ensure_bucket(SETS)
-                .kind(Kind::Set)
-                .await;
+        with_client(&self.cluster, async |client| {
+            let sets = client.ensure_bucket(SETS).kind(Kind::Set).await;
             let set = sets.expect("the bucket can be created").set(LARGE_SET);
             set.add_all(&members).await.expect("the set is stored");
         });
@@ -258,48 +237,22 @@ impl BenchCluster {
         }
     }
 
-    async fn connect(&self) -> Client {
-        let config = ClientConfig::load(self.cluster.client_config()).expect("init wrote it");
-        Client::connect(config).await.expect("the nodes are ready")
-    }
-
     /// Creates a bucket, and stores random values on all replicas.
     pub(crate) fn fill(&self, bucket: &str, keys: u64) {
         let began = Instant::now();
-        runtime().block_on(async {
-            let client = self.connect().await;
-            let bucket = client
-                .ensure_bucket(bucket)
-                .group_by("/")
-                .await
-                .expect("the bucket can be created");
-            let mut in_flight = JoinSet::new();
-            for group in 0..keys.div_ceil(GROUP) {
-                if in_flight.len() == BATCHES_IN_FLIGHT {
-                    let ended = in_flight.join_next().await;
-                    ended.expect("a batch").expect("it is stored");
-                }
-                in_flight.spawn(store_group(bucket.clone(), group));
-            }
-            in_flight.join_all().await;
+        let batches = (0..keys.div_ceil(GROUP)).map(group_batch);
+        with_bucket(&self.cluster, bucket, async |bucket| {
+            bulk_load(bucket, batches).await;
         });
         eprintln!("  stored {keys} keys in {:.1?}", began.elapsed());
     }
 }
 
-async fn store_group(bucket: Bucket, group: u64) {
-    let mut values = vec![0; GROUP as usize * VALUE_BYTES];
-    ChaCha8Rng::seed_from_u64(group).fill_bytes(&mut values);
-    for _ in 0..ATTEMPTS {
-        let mut batch = bucket.batch();
-        for (number, value) in (group * GROUP..).zip(values.chunks(VALUE_BYTES)) {
-            batch = batch.write(bucket.put(key(number), value));
-        }
-        match batch.w(Quorum::All).await {
-            Ok(_) => return,
-            Err(error) => eprintln!("  a batch is sent again: {error}"),
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+fn group_batch(group: u64) -> Batch {
+    let numbers = group * GROUP..(group + 1) * GROUP;
+    Batch {
+        puts: numbers.map(|number| (key(number), None)).collect(),
+        value_bytes: VALUE_BYTES,
+        seed: group,
     }
-    panic!("a batch has failed {ATTEMPTS} times");
 }

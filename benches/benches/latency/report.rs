@@ -2,13 +2,12 @@
 
 use std::fs;
 
-use quorate_benches::output_dir;
+use quorate_benches::options::output_dir;
+use quorate_benches::{Distribution, Table};
 
 use crate::load::Timeline;
 use crate::plot::{self, Panel};
 use crate::samples::Samples;
-
-const HEAD: &str = "| row | figure | median | runs | aim | |\n|---|---|---|---|---|---|\n";
 
 #[derive(Clone, Copy)]
 pub(crate) enum Threshold {
@@ -53,30 +52,36 @@ impl RunResult {
     }
 }
 
-#[derive(Default)]
 pub(crate) struct Report {
-    lines: String,
+    table: Table,
     first_figures: Vec<(&'static str, f64)>,
     panels: Vec<Panel>,
 }
 
 impl Report {
+    pub(crate) fn new() -> Report {
+        Report {
+            table: Table::new(["row", "figure", "median", "runs", "aim", ""]),
+            first_figures: Vec::new(),
+            panels: Vec::new(),
+        }
+    }
+
     /// Adds a row, and writes the table and the plot so far. The plot shows the run whose first
     /// figure is the median.
     pub(crate) fn add(&mut self, row: &'static str, mut runs: Vec<RunResult>) {
         for index in 0..runs[0].figures.len() {
-            let values = runs.iter().map(|run| run.figures[index].value);
-            let line = line(row, &runs[0].figures[index], values.collect());
-            eprint!("{line}");
-            self.lines += &line;
+            let values: Vec<f64> = runs.iter().map(|run| run.figures[index].value).collect();
+            let cells = table_row(row, &runs[0].figures[index], &values);
+            eprintln!("{}", cells.join(" | "));
+            self.table.add_row(cells);
         }
         runs.sort_by(|a, b| a.figures[0].value.total_cmp(&b.figures[0].value));
         let median = &runs[runs.len() / 2];
         self.first_figures.push((row, median.figures[0].value));
         self.panels.push(Panel::new(row, &median.timeline));
         let dir = output_dir("latency");
-        let table = format!("{HEAD}{}", self.lines);
-        fs::write(dir.join("latency.md"), table).expect("BENCH_OUT is writable");
+        fs::write(dir.join("latency.md"), self.table.to_string()).expect("BENCH_OUT is writable");
         plot::draw(&dir.join("latency.svg"), &self.panels).expect("BENCH_OUT is writable");
     }
 
@@ -88,8 +93,8 @@ impl Report {
 
     pub(crate) fn print(&self) {
         println!(
-            "\nLatencies are those of successful puts.\n\n{HEAD}{}",
-            self.lines
+            "\nLatencies are those of successful puts.\n\n{}",
+            self.table
         );
         println!(
             "The table and the plot are in {}",
@@ -98,20 +103,26 @@ impl Report {
     }
 }
 
-fn line(row: &str, figure: &Measurement, mut values: Vec<f64>) -> String {
+fn table_row(row: &str, figure: &Measurement, values: &[f64]) -> Vec<String> {
     let runs: Vec<String> = values.iter().copied().map(rounded).collect();
-    values.sort_by(f64::total_cmp);
-    let median = values[values.len() / 2];
-    let verdict = |is_met| if is_met { "met" } else { "**missed**" };
-    let aim = match figure.aim {
-        Some(Threshold::AtMost(max)) => format!("≤ {max} | {}", verdict(median <= max)),
-        Some(Threshold::AtLeast(min)) => format!("≥ {min} | {}", verdict(median >= min)),
-        None => "|".to_owned(),
+    let median = values.iter().copied().collect::<Distribution>().median();
+    let (aim, verdict) = match figure.aim {
+        Some(Threshold::AtMost(max)) => (format!("≤ {max}"), verdict(median <= max)),
+        Some(Threshold::AtLeast(min)) => (format!("≥ {min}"), verdict(median >= min)),
+        None => (String::new(), ""),
     };
-    let name = figure.name;
-    let median = rounded(median);
-    let runs = runs.join(", ");
-    format!("| {row} | {name} | {median} | {runs} | {aim} |\n")
+    vec![
+        row.to_owned(),
+        figure.name.to_owned(),
+        rounded(median),
+        runs.join(", "),
+        aim,
+        verdict.to_owned(),
+    ]
+}
+
+fn verdict(is_met: bool) -> &'static str {
+    if is_met { "met" } else { "**missed**" }
 }
 
 fn rounded(value: f64) -> String {

@@ -2,24 +2,23 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, sleep};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use quorate_benches::{cpu, setting};
+use quorate_benches::options::{self, seconds};
+use quorate_benches::process::{average_us, own_cpu_time};
 use quorate_ring::DEFAULT_PARTITIONS;
-use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::Link;
 use quorate_tests::wait_until;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
+use crate::keys;
 use crate::load::{LoadHandle, LoadMode, OperationMix};
 use crate::nodes::{BUCKET, BenchCluster};
 use crate::report::RunResult;
 use crate::report::Threshold::{AtLeast, AtMost};
 use crate::samples::Summary;
-use crate::{keys, seconds};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// How long a load runs before and after its measurement.
@@ -43,7 +42,7 @@ fn start_calm(nodes: &BenchCluster) -> LoadHandle {
     start(
         nodes,
         OperationMix::HalfGets,
-        LoadMode::Open(setting("BENCH_RATE", 1_500) as f64),
+        LoadMode::Open(options::number("BENCH_RATE", 1_500) as f64),
     )
 }
 
@@ -56,19 +55,24 @@ fn steady(
     first: impl Fn(&mut RunResult, Instant),
 ) -> RunResult {
     let began = Instant::now();
-    let servers = nodes.cpu();
-    let own = cpu();
+    let servers = nodes.cpu_time();
+    let own = own_cpu_time();
     sleep(time);
-    let servers = nodes.cpu() - servers;
-    let own = cpu() - own;
+    let servers = nodes.cpu_time() - servers;
+    let own = own_cpu_time() - own;
     let mut run = RunResult::new(load.finish());
     first(&mut run, began);
     let all = run.samples().due_in(began..began + time);
     add_latency(&mut run, &all);
     run.aim("failed", all.failed(), AtMost(0.0));
-    let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / all.served();
-    run.add("CPU per request of the servers, µs", each_us(servers));
-    run.add("CPU per request of the generator, µs", each_us(own));
+    run.add(
+        "CPU per request of the servers, µs",
+        average_us(servers, all.served()),
+    );
+    run.add(
+        "CPU per request of the generator, µs",
+        average_us(own, all.served()),
+    );
     run
 }
 
@@ -115,32 +119,10 @@ pub(crate) fn new_peak(nodes: &mut BenchCluster, first: f64) -> RunResult {
 }
 
 pub(crate) fn sustained(nodes: &mut BenchCluster, peak: f64) -> RunResult {
-    overwrite_for(nodes, peak / 2.0, setting("BENCH_MINUTES", 30) as u32)
-}
-
-/// Imitates a slower machine by a thread that is always busy.
-pub(crate) fn slow_machine(nodes: &mut BenchCluster, _: f64) -> RunResult {
-    let has_ended = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let _stop = StopOnDrop(&has_ended);
-        scope.spawn(|| {
-            while !has_ended.load(Ordering::Relaxed) {
-                std::hint::spin_loop();
-            }
-        });
-        let left = peak(nodes, f64::NAN).first_figure();
-        overwrite_for(
-            nodes,
-            left / 2.0,
-            setting("BENCH_MINUTES", 10).min(10) as u32,
-        )
-    })
-}
-
-fn overwrite_for(nodes: &mut BenchCluster, rate: f64, minutes: u32) -> RunResult {
-    let load = start(nodes, OperationMix::Overwrites, LoadMode::Open(rate));
+    let minutes = options::number("BENCH_MINUTES", 30) as u32;
+    let load = start(nodes, OperationMix::Overwrites, LoadMode::Open(peak / 2.0));
     let began = Instant::now();
-    let cpu_before = nodes.cpu();
+    let cpu_before = nodes.cpu_time();
     let interval = seconds(60);
     let mut level0_files = 0;
     for minute in 1..=minutes {
@@ -148,7 +130,7 @@ fn overwrite_for(nodes: &mut BenchCluster, rate: f64, minutes: u32) -> RunResult
         level0_files = level0_files.max(nodes.most_level0_files());
     }
     let time = began..began + interval * minutes;
-    let cpu = nodes.cpu() - cpu_before;
+    let cpu = nodes.cpu_time() - cpu_before;
     let mut run = RunResult::new(load.finish());
     let all = run.samples().due_in(time.clone());
     let mut p99: f64 = 0.0;
@@ -161,8 +143,10 @@ fn overwrite_for(nodes: &mut BenchCluster, rate: f64, minutes: u32) -> RunResult
     run.aim("failed, of 10,000", failed, AtMost(1.0));
     run.aim("p99 of the worst interval, ms", p99, AtMost(150.0));
     add_latency(&mut run, &all);
-    let each_us = cpu.as_secs_f64() * 1e6 / all.served();
-    run.add("CPU per request of the servers, µs", each_us);
+    run.add(
+        "CPU per request of the servers, µs",
+        average_us(cpu, all.served()),
+    );
     run.add("most files in level 0", level0_files as f64);
     run
 }

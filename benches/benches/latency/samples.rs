@@ -6,6 +6,8 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use quorate_benches::Distribution;
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Failure {
     Status(u16),
@@ -60,26 +62,32 @@ impl Samples {
 }
 
 /// The counts of some requests, and the latencies of the successful puts among them.
-#[derive(Default)]
 pub(crate) struct Summary {
     served: u64,
-    puts_ms: Vec<f32>,
+    puts_ms: Distribution,
     failures: BTreeMap<Failure, u64>,
 }
 
 impl Summary {
     pub(crate) fn of(samples: &[Sample]) -> Summary {
-        let mut summary = Summary::default();
+        let mut served = 0;
+        let mut puts_ms = Vec::new();
+        let mut failures = BTreeMap::new();
         for sample in samples {
             if let Some(failure) = sample.failure {
-                *summary.failures.entry(failure).or_default() += 1;
-            } else {
-                summary.served += 1;
-                summary.puts_ms.extend(sample.is_put.then_some(sample.ms));
+                *failures.entry(failure).or_default() += 1;
+                continue;
+            }
+            served += 1;
+            if sample.is_put {
+                puts_ms.push(f64::from(sample.ms));
             }
         }
-        summary.puts_ms.sort_unstable_by(f32::total_cmp);
-        summary
+        Summary {
+            served,
+            puts_ms: puts_ms.into_iter().collect(),
+            failures,
+        }
     }
 
     pub(crate) fn served(&self) -> f64 {
@@ -97,17 +105,13 @@ impl Summary {
     }
 
     /// The percentage of the successful puts that have taken longer than this.
-    pub(crate) fn percent_slower_than(&self, ms: f32) -> f64 {
-        let slow = self.puts_ms.iter().filter(|took| **took > ms);
-        100.0 * slow.count() as f64 / self.puts_ms.len() as f64
+    pub(crate) fn percent_slower_than(&self, ms: f64) -> f64 {
+        self.puts_ms.percent_above(ms)
     }
 
     /// A percentile of the latency of puts. It is infinite if no put has succeeded.
     pub(crate) fn ms(&self, percent: f64) -> f64 {
-        let rank = (self.puts_ms.len() as f64 * percent / 100.0) as usize;
-        self.puts_ms
-            .get(rank)
-            .map_or(f64::INFINITY, |ms| f64::from(*ms))
+        self.puts_ms.percentile(percent)
     }
 }
 

@@ -3,23 +3,17 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use quorate_benches::{cpu, cpu_of};
-use quorate_client::{Bucket, Client, ClientConfig, Context, Quorum};
+use quorate_benches::client::{Batch, bulk_load, with_bucket};
+use quorate_benches::process::{average_us, cpu_time, own_cpu_time};
+use quorate_client::{Context, Quorum};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::task::JoinSet;
 
-use crate::nodes::{BenchCluster, PROGRESS_EVERY};
+use crate::nodes::BenchCluster;
 
 pub(crate) const BUCKET: &str = "b";
 /// The largest batch that nodes accept. Batches are the cheapest way to store keys.
 const BATCH: u64 = 1_000;
-const BATCHES_IN_FLIGHT: usize = 4;
-/// A node may stop writes for a while, until its compactions have caught up.
-const TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a batch is sent before the benchmark gives up.
-const ATTEMPTS: u32 = 10;
 
 /// How the keys are spread over the partitions.
 #[derive(Clone, Copy)]
@@ -46,20 +40,6 @@ fn scatter(number: u64) -> u64 {
 /// One of `keys` keys for the request with this number, chosen at random.
 pub(crate) fn pick(number: u64, keys: u64) -> u64 {
     ChaCha8Rng::seed_from_u64(number).next_u64() % keys
-}
-
-/// Connects a client, and runs `requests` with it.
-pub(crate) fn with_bucket<T>(nodes: &BenchCluster, requests: impl AsyncFnOnce(Bucket) -> T) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime");
-    runtime.block_on(async {
-        let config = ClientConfig::load(nodes.cluster.client_config()).expect("init wrote it");
-        let client = Client::connect(config).await.expect("the nodes are ready");
-        let bucket = client.ensure_bucket(BUCKET).group_by("/").await;
-        requests(bucket.expect("the bucket can be created")).await
-    })
 }
 
 impl Dataset {
@@ -96,31 +76,17 @@ impl Dataset {
             return;
         }
         let began = Instant::now();
-        let servers = cpu_of(nodes.pids());
-        let client = cpu();
-        with_bucket(nodes, async |bucket| {
-            let mut shown = Instant::now();
-            let mut in_flight = JoinSet::new();
-            for batch in batches(numbers.clone()) {
-                if in_flight.len() == BATCHES_IN_FLIGHT {
-                    let ended = in_flight.join_next().await;
-                    ended.expect("a batch").expect("it is stored");
-                }
-                if shown.elapsed() >= PROGRESS_EVERY {
-                    shown = Instant::now();
-                    let seconds = began.elapsed().as_secs();
-                    eprintln!("  loading, {seconds} s: {} of {}", batch.start, numbers.end);
-                }
-                let puts = batch.map(|number| (number, None)).collect();
-                in_flight.spawn(self.store(bucket.clone(), puts));
-            }
-            in_flight.join_all().await;
+        let servers_before = cpu_time(nodes.pids());
+        let client_before = own_cpu_time();
+        let batches = batch_ranges(numbers.clone()).map(|range| self.batch(range));
+        with_bucket(&nodes.cluster, BUCKET, async |bucket| {
+            bulk_load(bucket, batches).await;
         });
         let keys = (numbers.end - numbers.start) as f64;
         let rate = keys / began.elapsed().as_secs_f64();
         nodes.await_quiet();
-        let [servers_us, client_us] = [cpu_of(nodes.pids()) - servers, cpu() - client]
-            .map(|cpu| cpu.as_secs_f64() * 1e6 / keys);
+        let servers_us = average_us(cpu_time(nodes.pids()) - servers_before, keys);
+        let client_us = average_us(own_cpu_time() - client_before, keys);
         println!(
             "loaded {rate:.0} keys a second; CPU for each: servers {servers_us:.1} µs, client \
              {client_us:.1} µs"
@@ -129,12 +95,13 @@ impl Dataset {
 
     /// Stores these keys, and replaces the value of every second one.
     pub(crate) fn load_and_overwrite_half(self, nodes: &BenchCluster, numbers: Range<u64>) {
-        with_bucket(nodes, async |bucket| {
-            for batch in batches(numbers) {
-                let puts = batch.clone().map(|number| (number, None)).collect();
-                let contexts = self.store(bucket.clone(), puts).await;
-                let puts = batch.zip(contexts).step_by(2).collect();
-                self.store(bucket.clone(), puts).await;
+        with_bucket(&nodes.cluster, BUCKET, async |bucket| {
+            for range in batch_ranges(numbers) {
+                let contexts = self.batch(range.clone()).store(bucket.clone()).await;
+                let overwrites = range.zip(contexts).step_by(2).collect();
+                self.batch_with_contexts(overwrites)
+                    .store(bucket.clone())
+                    .await;
             }
         });
     }
@@ -145,17 +112,16 @@ impl Dataset {
         nodes: &BenchCluster,
         numbers: impl Iterator<Item = u64>,
     ) -> Duration {
-        with_bucket(nodes, async |bucket| {
+        with_bucket(&nodes.cluster, BUCKET, async |bucket| {
             let began = Instant::now();
-            self.store(bucket, numbers.map(|number| (number, None)).collect())
-                .await;
+            self.batch(numbers).store(bucket).await;
             began.elapsed()
         })
     }
 
     /// Stores these keys on all nodes, with one request for each.
     pub(crate) fn put_each(self, nodes: &BenchCluster, numbers: Range<u64>) {
-        with_bucket(nodes, async |bucket| {
+        with_bucket(&nodes.cluster, BUCKET, async |bucket| {
             for number in numbers {
                 let put = bucket.put(self.key(number), self.value(number));
                 put.w(Quorum::All).await.expect("it is stored");
@@ -163,35 +129,24 @@ impl Dataset {
         });
     }
 
-    /// Sends one batch. Each put has the number of its key, and a context. Returns the new
-    /// contexts.
-    async fn store(
-        self,
-        bucket: Bucket,
-        puts: Vec<(u64, Option<Context>)>,
-    ) -> Vec<Option<Context>> {
-        let mut values = vec![0; puts.len() * self.value_bytes];
-        ChaCha8Rng::seed_from_u64(puts[0].0).fill_bytes(&mut values);
-        let values = Bytes::from(values);
-        for _ in 0..ATTEMPTS {
-            let mut batch = bucket.batch();
-            let mut values = values.clone();
-            for (number, context) in &puts {
-                let put = bucket.put(self.key(*number), values.split_to(self.value_bytes));
-                batch = batch.write(put.context(context.clone()));
-            }
-            // Wait for all nodes, so that none of them falls behind.
-            match batch.w(Quorum::All).timeout(TIMEOUT).await {
-                Ok(contexts) => return contexts,
-                Err(error) => eprintln!("  a batch is sent again: {error}"),
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+    fn batch(self, numbers: impl Iterator<Item = u64>) -> Batch {
+        self.batch_with_contexts(numbers.map(|number| (number, None)).collect())
+    }
+
+    /// Returns a batch of puts, each given by its key number and its context.
+    fn batch_with_contexts(self, puts: Vec<(u64, Option<Context>)>) -> Batch {
+        Batch {
+            seed: puts[0].0,
+            puts: puts
+                .into_iter()
+                .map(|(number, context)| (self.key(number), context))
+                .collect(),
+            value_bytes: self.value_bytes,
         }
-        panic!("a batch has failed {ATTEMPTS} times");
     }
 }
 
-fn batches(numbers: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn batch_ranges(numbers: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let end = numbers.end;
     let firsts = numbers.step_by(BATCH as usize);
     firsts.map(move |first| first..end.min(first + BATCH))

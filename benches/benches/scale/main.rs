@@ -1,7 +1,7 @@
 //! Measures whether work costs more when a node holds more, with three processes on this machine.
 //!
 //! ```text
-//! cargo build --release
+//! cargo build --release -p quorate-cli
 //! cargo bench -p quorate-benches --bench scale -- [PART]...
 //! ```
 //!
@@ -16,9 +16,6 @@
 //!   table of what each operation costs, and draws a plot. The largest size needs 40 GB of disk.
 //! - `reads`: `BENCH_KEYS` (400,000) keys of 1 KiB, a cache of 64 MiB, and a disk that takes 1 ms
 //!   for each read. Prints rates and latencies with and without this delay.
-//! - `drop`: a single node drops a bucket with `BENCH_KEYS` (10,000,000) keys of 100 bytes. Prints
-//!   the time until 90 % of their space is free, and compares `quorate status` with `du`.
-//!   It needs a million keys or more, because fewer fit into the write-ahead log.
 //!
 //! Without a name it runs all of them, which takes hours. Progress goes to standard error.
 //!
@@ -42,43 +39,46 @@ mod reads;
 mod report;
 mod sizes;
 
-use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_benches::{arguments, cpu_of, setting};
-use serde_json::Value as Json;
+use quorate_benches::cluster::BenchReport;
+use quorate_benches::process::{average_us, cpu_time};
+use quorate_benches::{Distribution, options};
 
-use crate::data::{BUCKET, Dataset, KeyDistribution};
+use crate::data::{Dataset, KeyDistribution};
 use crate::nodes::{ALL, BenchCluster, MaintenanceInterval, SUBJECT};
 
 /// The number of puts whose bytes `copy` measures.
 const PUTS: u64 = 2_000;
 const COMMIT_BYTES: &str = "quorate_storage_commit_bytes_total";
-const P99: &str = "/total/latency_ms/p99";
+
+/// A part's name, its measurement, and its default key counts.
+type Part = (&'static str, fn(u64), &'static [u64]);
 
 fn main() {
-    let Some(wanted) = arguments("scale") else {
+    let Some(wanted) = options::arguments("scale") else {
         return;
     };
-    type Part = (&'static str, fn(u64), &'static str);
-    let parts: [Part; 6] = [
-        ("copy", copy, "4000000"),
-        ("holes", holes, "40000"),
-        ("rate", rate, "1000000"),
-        ("sizes", sizes::measure, "1000000,10000000,50000000"),
-        ("reads", reads::measure, "400000"),
-        ("drop", drop_bucket, "10000000"),
+    let parts: [Part; 5] = [
+        ("copy", copy, &[4_000_000]),
+        ("holes", holes, &[40_000]),
+        ("rate", rate, &[1_000_000]),
+        (
+            "sizes",
+            sizes::measure,
+            &[1_000_000, 10_000_000, 50_000_000],
+        ),
+        ("reads", reads::measure, &[400_000]),
     ];
     for name in &wanted {
         assert!(parts.iter().any(|part| part.0 == name), "no part {name}");
     }
     for (name, run, default) in parts {
         if wanted.is_empty() || wanted.iter().any(|wanted| wanted == name) {
-            let sizes = std::env::var("BENCH_KEYS").unwrap_or(default.to_owned());
-            for keys in sizes.split(',') {
+            for keys in options::numbers("BENCH_KEYS", default) {
                 println!("\n{name}, {keys} keys");
-                run(keys.parse().expect("BENCH_KEYS has whole numbers"));
+                run(keys);
             }
         }
     }
@@ -86,13 +86,7 @@ fn main() {
 
 /// The length of one measurement of requests.
 fn window() -> Duration {
-    Duration::from_secs(setting("BENCH_SECONDS", 5))
-}
-
-/// A number in the report of a run of `quorate bench`. `NaN` if no request succeeded.
-fn figure(run: &Json, pointer: &str) -> f64 {
-    let number = run.pointer(pointer).and_then(Json::as_f64);
-    number.unwrap_or(f64::NAN)
+    options::seconds(5)
 }
 
 fn copy(keys: u64) {
@@ -124,12 +118,11 @@ fn copy_partition(mut nodes: BenchCluster, data: Dataset, keys: u64) {
     println!("bytes for a put: {}", put_bytes(&nodes, keys));
     let keys = keys + PUTS;
     let sources = [nodes.pid(1), nodes.pid(2)];
-    let before = cpu_of(&sources);
+    let before = cpu_time(&sources);
     let began = nodes.lose_disk();
     let seconds = nodes.await_recovery(began, keys);
-    let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / keys as f64;
-    let receiver_us = each_us(cpu_of(&[nodes.pid(SUBJECT)]));
-    let sources_us = each_us(cpu_of(&sources) - before);
+    let receiver_us = average_us(cpu_time(&[nodes.pid(SUBJECT)]), keys as f64);
+    let sources_us = average_us(cpu_time(&sources) - before, keys as f64);
     let bytes = nodes.fresh_metric(SUBJECT, COMMIT_BYTES) / keys;
     println!("recovered after {seconds:.1} s");
     println!("bytes for a copied key: {bytes}");
@@ -157,9 +150,8 @@ fn rate(keys: u64) {
         "--rate 1000 --mix 1:1 --keys 500 --warmup 0 --seconds {}",
         window().as_secs()
     );
-    let requests = |nodes: &BenchCluster| nodes.bench(&load).remove(0);
-    let _warm_up = requests(&nodes);
-    let before = print_latency("before", &[(); 3].map(|()| requests(&nodes)));
+    let _warm_up = nodes.bench(&load);
+    let before = print_latency("before", &[(); 3].map(|()| nodes.bench(&load)));
     // The two other nodes are intact, so the requests have their quorum.
     let began = nodes.lose_disk();
     let runs = thread::scope(|scope| {
@@ -167,9 +159,9 @@ fn rate(keys: u64) {
             let seconds = nodes.await_recovery(began, keys);
             print_rate("beside 1,000 requests a second", seconds);
         });
-        let mut runs = vec![requests(&nodes)];
+        let mut runs = vec![nodes.bench(&load)];
         while !recovery.is_finished() {
-            runs.push(requests(&nodes));
+            runs.push(nodes.bench(&load));
         }
         runs
     });
@@ -178,52 +170,14 @@ fn rate(keys: u64) {
 }
 
 /// Prints the p99 of these runs, and returns its median.
-fn print_latency(what: &str, runs: &[Json]) -> f64 {
-    let mut p99: Vec<f64> = runs.iter().map(|run| figure(run, P99)).collect();
-    p99.sort_by(f64::total_cmp);
-    let median = p99[p99.len() / 2];
-    let worst = p99[p99.len() - 1];
-    let failed: f64 = runs.iter().map(|run| figure(run, "/total/failed")).sum();
+fn print_latency(what: &str, runs: &[BenchReport]) -> f64 {
+    let p99: Distribution = runs.iter().map(|run| run.p99_ms).collect();
+    let median = p99.median();
+    let worst = p99.max();
+    let failed: f64 = runs.iter().map(|run| run.failed).sum();
     println!(
         "{what}: p99 in {} windows: median {median:.1} ms, worst {worst:.1} ms; {failed} failed",
         runs.len()
     );
     median
-}
-
-fn drop_bucket(keys: u64) {
-    let nodes = BenchCluster::start_one();
-    let du_mb = || {
-        let du = Command::new("du")
-            .arg("-sk")
-            .arg(nodes.cluster.data_dir(1))
-            .output();
-        let text = String::from_utf8(du.expect("du runs").stdout).expect("text");
-        let kib = text.split_whitespace().next().expect("a size");
-        kib.parse::<f64>().expect("a number") * 1024.0 / 1e6
-    };
-    let print_space = |when: &str| {
-        thread::sleep(window());
-        let status = nodes.cluster.cli(&["status", "-o", "json"]).json();
-        let status = figure(&status, "/nodes/0/disk_bytes") / 1e6;
-        let du = du_mb();
-        println!("{when}: du {du:.1} MB, status {status:.1} MB");
-        du
-    };
-    let empty = print_space("empty");
-    Dataset::new(KeyDistribution::Many, 100).load(&nodes, 0..keys);
-    let goal = empty + (print_space("loaded") - empty) / 10.0;
-    let began = Instant::now();
-    let cpu_before = cpu_of(nodes.pids());
-    nodes.run(&format!("bucket drop {BUCKET} --confirm {BUCKET}"));
-    let seconds = nodes.wait("freeing space", began, || {
-        let used = du_mb();
-        (used > goal).then(|| format!("{used:.0} MB"))
-    });
-    let cpu = (cpu_of(nodes.pids()) - cpu_before).as_secs_f64();
-    println!("90 % of the space is free after {seconds:.1} s, and {cpu:.1} s of CPU time");
-    nodes.count_to("purging", 1, || {
-        nodes.metric(1, "quorate_dropped_buckets_purged_total")
-    });
-    print_space("purged");
 }

@@ -6,16 +6,17 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_benches::{cpu_of, setting};
+use quorate_benches::cluster::{BenchReport, command};
+use quorate_benches::options;
+use quorate_benches::process::{IDLE_CORES, Memory, measure_cores, memory};
 use quorate_tests::{Cluster, Process};
 use rustix::fs::{Advice, fadvise};
-use serde_json::Value as Json;
 
 pub(crate) const ALL: [u16; 3] = [1, 2, 3];
 /// The node that is restarted, or loses its disk.
 pub(crate) const SUBJECT: u16 = 3;
 pub(crate) const PARTITIONS: u64 = quorate_ring::DEFAULT_PARTITIONS as u64;
-pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// Each look at metrics or at the status costs the nodes some CPU time, which is measured.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time, the metrics show everything that a node has done.
@@ -47,22 +48,13 @@ impl BenchCluster {
     }
 
     pub(crate) fn start_with(interval: MaintenanceInterval, settings: Settings) -> BenchCluster {
-        BenchCluster::start_some(3, interval, settings)
-    }
-
-    /// Starts a cluster that has only node 1.
-    pub(crate) fn start_one() -> BenchCluster {
-        BenchCluster::start_some(1, MaintenanceInterval::Default, Box::new(|_, _, _| {}))
-    }
-
-    fn start_some(count: u16, interval: MaintenanceInterval, settings: Settings) -> BenchCluster {
         let mut nodes = BenchCluster {
-            cluster: Cluster::init(count),
-            pids: vec![0; count.into()],
+            cluster: Cluster::init(ALL.len() as u16),
+            pids: vec![0; ALL.len()],
             settings,
             cgroups: Vec::new(),
         };
-        for node in 1..=count {
+        for node in ALL {
             nodes.start_node(node, interval);
         }
         nodes.cluster.await_all();
@@ -160,13 +152,11 @@ impl BenchCluster {
         })
     }
 
-    /// Waits until the nodes use less than a fifth of a core, because their compactions have ended.
+    /// Waits until the nodes have finished their compactions.
     pub(crate) fn await_quiet(&self) {
         self.wait("compacting", Instant::now(), || {
-            let before = cpu_of(&self.pids);
-            thread::sleep(Duration::from_secs(1));
-            let cores = (cpu_of(&self.pids) - before).as_secs_f64();
-            (cores >= 0.2).then(|| format!("{cores:.1} cores"))
+            let cores = measure_cores(&self.pids, Duration::from_secs(1));
+            (cores >= IDLE_CORES).then(|| format!("{cores:.1} cores"))
         });
     }
 
@@ -188,11 +178,8 @@ impl BenchCluster {
     ) -> f64 {
         let mut shown = Instant::now();
         while let Some(text) = progress() {
-            for node in 1..=self.pids.len() as u16 {
-                assert!(
-                    self.status_kb(node, "VmHWM:").is_some(),
-                    "node {node} has ended"
-                );
+            for node in ALL {
+                assert!(memory(self.pid(node)).is_some(), "node {node} has ended");
             }
             if began.elapsed() > wait_max() {
                 println!("{what}: not done after {:?}: {text}", wait_max());
@@ -209,13 +196,12 @@ impl BenchCluster {
 
     /// Runs a command of `quorate`. Returns its output, and the seconds that it took.
     pub(crate) fn run(&self, line: &str) -> (String, f64) {
-        let arguments: Vec<&str> = line.split(' ').collect();
-        let mut command = self.cluster.command(&arguments);
-        command.current_dir(self.cluster.dir());
+        let name = line.split(' ').next().expect("a subcommand");
+        let mut command = command(&self.cluster, line);
         let began = Instant::now();
-        let mut process = Process::start(&mut command, self.cluster.dir(), arguments[0]);
+        let mut process = Process::start(&mut command, self.cluster.dir(), name);
         let mut status = None;
-        let seconds = self.wait(arguments[0], began, || {
+        let seconds = self.wait(name, began, || {
             // Notice the end at once, so that the next command follows without a gap.
             quorate_tests::wait_until(PROGRESS_EVERY, || {
                 status = process.status();
@@ -228,11 +214,10 @@ impl BenchCluster {
         (process.stdout(), seconds)
     }
 
-    /// Runs `quorate bench`, and returns the report of each of its runs.
-    pub(crate) fn bench(&self, options: &str) -> Vec<Json> {
+    /// Runs `quorate bench`.
+    pub(crate) fn bench(&self, options: &str) -> BenchReport {
         let (output, _) = self.run(&format!("bench {options} -o json"));
-        let report: Json = serde_json::from_str(&output).expect("a report in JSON");
-        report["runs"].as_array().expect("runs").clone()
+        BenchReport::parse(&output)
     }
 
     pub(crate) fn pids(&self) -> &[u32] {
@@ -256,24 +241,21 @@ impl BenchCluster {
 
     /// The resident memory of a node.
     pub(crate) fn resident_mb(&self, node: u16) -> f64 {
-        self.status_kb(node, "VmRSS:").expect("the node runs") * 1024.0 / 1e6
+        self.memory(node).resident_bytes as f64 / 1e6
     }
 
     /// The most resident memory that a node has had since its start.
     pub(crate) fn peak_mb(&self, node: u16) -> f64 {
-        self.status_kb(node, "VmHWM:").expect("the node runs") * 1024.0 / 1e6
+        self.memory(node).peak_bytes as f64 / 1e6
     }
 
-    /// A size in `/proc/PID/status`. `None` if the process has ended.
-    fn status_kb(&self, node: u16, name: &str) -> Option<f64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid(node))).ok()?;
-        let (_, rest) = status.split_once(name)?;
-        rest.split_whitespace().next()?.parse().ok()
+    fn memory(&self, node: u16) -> Memory {
+        memory(self.pid(node)).expect("the node runs")
     }
 }
 
 fn wait_max() -> Duration {
-    Duration::from_secs(setting("BENCH_WAIT_SECONDS", 7_200))
+    Duration::from_secs(options::number("BENCH_WAIT_SECONDS", 7_200))
 }
 
 /// A cgroup with a limit of memory. Dropping it removes the cgroup.

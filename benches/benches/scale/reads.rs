@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate_benches::{Distribution, options};
 use quorate_tests::{Process, RedisClient, disk, free_base_port, wait_until};
 
 use crate::data::{Dataset, KeyDistribution, pick};
@@ -82,9 +83,9 @@ pub(crate) fn measure(keys: u64) {
     };
     for name in ["GET", "SET"] {
         let before = blocks_read();
-        let mut latencies = quorate.latencies(|client| assert!(quorate.call(client, name)));
-        let blocks = (blocks_read() - before) as f64 / latencies.len() as f64;
-        let median = percentile_ms(&mut latencies, 50);
+        let latencies = quorate.latencies_ms(|client| assert!(quorate.call(client, name)));
+        let blocks = (blocks_read() - before) as f64 / latencies.count() as f64;
+        let median = latencies.median();
         println!(
             "a cold {name}, alone: median {median:.2} ms; all replicas read {blocks:.1} blocks"
         );
@@ -105,7 +106,7 @@ pub(crate) fn measure(keys: u64) {
     );
     quorate.delay(Duration::ZERO);
 
-    if let Some(binary) = std::env::var_os("BENCH_KVROCKS") {
+    if let Some(binary) = options::path("BENCH_KVROCKS") {
         nodes.cluster.kill_nodes(&ALL);
         let kvrocks = store(vec![address(4)]);
         let _process = start_kvrocks(Command::new(binary), nodes.cluster.dir(), port + 4);
@@ -131,12 +132,6 @@ fn start_kvrocks(mut command: Command, dir: &Path, port: u16) -> Process {
         process.log()
     );
     process
-}
-
-/// The latency below which this many percent are, in milliseconds.
-fn percentile_ms(latencies: &mut [Duration], percent: usize) -> f64 {
-    latencies.sort();
-    latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3
 }
 
 impl Store<'_> {
@@ -229,7 +224,7 @@ impl Store<'_> {
     }
 
     /// The latencies of one client that repeats a request for one window.
-    fn latencies(&self, mut request: impl FnMut(&mut RedisClient)) -> Vec<Duration> {
+    fn latencies_ms(&self, mut request: impl FnMut(&mut RedisClient)) -> Distribution {
         let began = Instant::now();
         let mut client = self.connect(0);
         let mut latencies = Vec::new();
@@ -237,15 +232,16 @@ impl Store<'_> {
             thread::sleep(Duration::from_millis(1));
             let sent = Instant::now();
             request(&mut client);
-            latencies.push(sent.elapsed());
+            latencies.push(sent.elapsed().as_secs_f64() * 1e3);
         }
-        latencies
+        latencies.into_iter().collect()
     }
 
     fn print_hot_latencies(&self) {
         let print_hot = |beside: &str| {
-            let mut hot = self.latencies(|client| _ = client.send(&Store::command("GET", 0)));
-            let [median, p99] = [50, 99].map(|percent| percentile_ms(&mut hot, percent));
+            let hot = self.latencies_ms(|client| _ = client.send(&Store::command("GET", 0)));
+            let median = hot.median();
+            let p99 = hot.percentile(99.0);
             println!("a hot get, {beside}: median {median:.2} ms, p99 {p99:.2} ms");
         };
         print_hot("alone");

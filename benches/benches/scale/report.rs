@@ -11,7 +11,8 @@ use std::path::PathBuf;
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
-use quorate_benches::output_dir;
+use quorate_benches::Table;
+use quorate_benches::options::output_dir;
 
 const FONT: &str = "sans-serif";
 /// The colour-blind-safe Okabe-Ito palette.
@@ -85,16 +86,19 @@ impl Report {
         let units = Unit::ALL.map(|unit| (unit.name(), rows_of(&text, unit)));
         let rows = units.iter().flat_map(|(_, rows)| rows.values());
         let sizes: BTreeSet<u64> = rows.flat_map(|row| row.keys().copied()).collect();
-        let heads: Vec<String> = sizes.iter().map(|keys| millions(*keys as f64)).collect();
-        println!("\n| keys | | {} |", heads.join(" | "));
-        println!("|---|---|{}", "---|".repeat(sizes.len()));
+        let mut header = vec!["keys".to_owned(), String::new()];
+        header.extend(sizes.iter().map(|keys| millions(*keys as f64)));
+        let mut table = Table::new(header);
         for (unit, rows) in &units {
             for (name, row) in rows {
-                let cell = |keys| row.get(keys).map_or(String::new(), |value| rounded(*value));
-                let cells: Vec<String> = sizes.iter().map(cell).collect();
-                println!("| {name} | {unit} | {} |", cells.join(" | "));
+                let mut cells = vec![name.to_string(), unit.to_string()];
+                for keys in &sizes {
+                    cells.push(row.get(keys).copied().map(rounded).unwrap_or_default());
+                }
+                table.add_row(cells);
             }
         }
+        print!("\n{table}");
         let path = self.path.with_extension("svg");
         let size = (WIDTH, PANEL_HEIGHT * units.len() as u32);
         let area = SVGBackend::new(&path, size).into_drawing_area();

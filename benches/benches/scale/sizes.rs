@@ -4,14 +4,15 @@
 //! loaded.
 
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use quorate_benches::client::{measure_cost, with_bucket};
+use quorate_benches::{Distribution, options};
 use quorate_client::Bucket;
 
-use crate::data::{BUCKET, Dataset, KeyDistribution, pick, with_bucket};
+use crate::data::{BUCKET, Dataset, KeyDistribution, pick};
 use crate::nodes::{ALL, BenchCluster, MaintenanceInterval, PARTITIONS, SUBJECT};
 use crate::report::{Report, Unit};
 use crate::window;
@@ -21,7 +22,7 @@ const MEMORY_BYTES_MIN: u64 = 512 << 20;
 
 pub(crate) fn measure(keys: u64) {
     let report = Report::open(keys);
-    let value_bytes = quorate_benches::setting("BENCH_VALUE_BYTES", 100) as usize;
+    let value_bytes = options::number("BENCH_VALUE_BYTES", 100) as usize;
     let data = Dataset::new(KeyDistribution::Many, value_bytes);
     let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
     data.load(&nodes, 0..keys);
@@ -32,9 +33,9 @@ pub(crate) fn measure(keys: u64) {
         Unit::Megabytes,
         nodes.peak_mb(SUBJECT),
     );
-    if let Some(parent) = std::env::var_os("BENCH_CGROUP") {
+    if let Some(parent) = options::path("BENCH_CGROUP") {
         let bytes = (disk_bytes / 4).max(MEMORY_BYTES_MIN);
-        nodes.limit_memory(Path::new(&parent), bytes);
+        nodes.limit_memory(&parent, bytes);
         report.add("limit of memory", Unit::Megabytes, bytes as f64 / 1e6);
     }
     for node in ALL {
@@ -126,21 +127,21 @@ fn requests<R, F>(
     F: Future<Output = ()> + Send,
 {
     let next = next.clone();
-    with_bucket(nodes, async |bucket| {
-        let request = move |_| request(bucket.clone(), next.fetch_add(1, Ordering::Relaxed));
+    with_bucket(&nodes.cluster, BUCKET, async |bucket| {
+        let request = move || request(bucket.clone(), next.fetch_add(1, Ordering::Relaxed));
         let began = Instant::now();
-        let mut latencies = Vec::new();
+        let mut latencies_ms = Vec::new();
         while began.elapsed() < window() {
             let sent = Instant::now();
-            request(0).await;
-            latencies.push(sent.elapsed());
+            request().await;
+            latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
         }
-        latencies.sort();
-        for percent in [50, 99] {
-            let ms = latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3;
+        let latencies_ms: Distribution = latencies_ms.into_iter().collect();
+        for percent in [50.0, 99.0] {
+            let ms = latencies_ms.percentile(percent);
             report.add(&format!("{name}: p{percent}"), Unit::Milliseconds, ms);
         }
-        let costs = quorate_benches::measure(nodes.pids(), window(), request).await;
+        let costs = measure_cost(nodes.pids(), window(), request).await;
         report.add(name, Unit::CpuMicroseconds, costs.servers_us);
         let rate = costs.rate;
         let client_us = costs.client_us;

@@ -51,7 +51,7 @@ impl ClientKeyVersions {
 }
 
 /// Kills the owner of a key, or the leader. Returns the time until another process has updated it.
-pub(crate) async fn failover(store: &str, addresses: &str, pids: &str) -> Result<Duration> {
+pub(crate) async fn failover(store: &str, addresses: &str, pids: &[u32]) -> Result<Duration> {
     let addresses: Vec<&str> = addresses.split(',').collect();
     let mut leader = None;
     for (index, address) in addresses.iter().enumerate() {
@@ -62,8 +62,8 @@ pub(crate) async fn failover(store: &str, addresses: &str, pids: &str) -> Result
         }
     }
     let leader = leader.ok_or("no process leads")?;
-    let pid = pids.split(',').nth(leader).ok_or("too few process ids")?;
-    kill(Pid::from_raw(pid.parse()?), Signal::SIGKILL)?;
+    let pid = *pids.get(leader).ok_or("too few process ids")?;
+    kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
     let killed = Instant::now();
 
     let attempts = FAILOVER_MAX.div_duration_f64(ATTEMPT_INTERVAL) as usize;

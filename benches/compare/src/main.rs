@@ -36,8 +36,8 @@ use hyper::client::conn::{http1, http2};
 use hyper::http::{request, response};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use nix::time::ClockId;
-use nix::unistd::Pid;
+use quorate_benches::Distribution;
+use quorate_benches::process::{average_us, cpu_time};
 use rand::{Rng, RngCore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -83,8 +83,12 @@ async fn main() -> Result<()> {
     let [store, kind, load, seconds, addresses, pids] = &arguments[..] else {
         return Err("six arguments are needed; see the first lines of main.rs".into());
     };
+    let pids: Vec<u32> = pids
+        .split(',')
+        .map(str::parse)
+        .collect::<std::result::Result<_, _>>()?;
     if kind == "failover" {
-        let time = cas::failover(store, addresses, pids).await?;
+        let time = cas::failover(store, addresses, &pids).await?;
         println!("{:.2}", time.as_secs_f64());
         return Ok(());
     }
@@ -118,7 +122,7 @@ async fn main() -> Result<()> {
     let own_keys = try_join_all(prepared).await?;
 
     let schedule = &rate.map(|rate| Mutex::new(schedule(rate)));
-    let latencies = &RefCell::new(Vec::new());
+    let latencies_ms = &RefCell::new(Vec::new());
     let clients = clients.iter_mut().zip(own_keys);
     let requests = clients.map(|(client, mut own_keys)| async move {
         loop {
@@ -140,27 +144,29 @@ async fn main() -> Result<()> {
                 "contended" => _ = client.update(0).await?,
                 _ => client.get(rand::rng().random_range(0..KEYS_READ)).await?,
             }
-            latencies.borrow_mut().push(due.elapsed());
+            latencies_ms
+                .borrow_mut()
+                .push(due.elapsed().as_secs_f64() * 1e3);
         }
     });
     let measurement = async {
         sleep(WARMUP).await;
-        latencies.borrow_mut().clear();
-        let before = cpu(pids)?;
+        latencies_ms.borrow_mut().clear();
+        let before = cpu_time(&pids);
         sleep(seconds).await;
-        let used = cpu(pids)? - before;
-        let mut latencies = latencies.take();
-        if latencies.is_empty() {
+        let used = cpu_time(&pids) - before;
+        let latencies_ms: Distribution = latencies_ms.take().into_iter().collect();
+        if latencies_ms.count() == 0 {
             return Err("no requests completed".into());
         }
-        latencies.sort_unstable();
-        let ms = |percent| {
-            let latency: Duration = latencies[latencies.len() * percent / 100];
-            latency.as_secs_f64() * 1e3
-        };
-        let cost = used.as_secs_f64() * 1e6 / latencies.len() as f64;
-        let per_second = latencies.len() as f64 / seconds.as_secs_f64();
-        println!("{cost:.1} {:.3} {:.3} {per_second:.0}", ms(50), ms(99));
+        let requests = latencies_ms.count() as f64;
+        println!(
+            "{:.1} {:.3} {:.3} {:.0}",
+            average_us(used, requests),
+            latencies_ms.median(),
+            latencies_ms.percentile(99.0),
+            requests / seconds.as_secs_f64()
+        );
         Result::Ok(())
     };
     tokio::select! {
@@ -366,14 +372,4 @@ async fn resp(stream: &mut TcpStream, commands: &[u8], length: usize) -> Result<
         }
     }
     Ok(())
-}
-
-/// The CPU time that these processes have used.
-fn cpu(pids: &str) -> Result<Duration> {
-    let mut used = Duration::ZERO;
-    for pid in pids.split(',') {
-        let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid.parse()?))?;
-        used += Duration::from(clock.now()?);
-    }
-    Ok(used)
 }
