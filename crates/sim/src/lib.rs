@@ -72,7 +72,7 @@ use std::time::Duration;
 
 pub use focus::TargetScenario;
 pub use profile::{Mutant, Profile};
-pub use simulation::growth::{NodeLoad, Stage};
+pub use simulation::growth::NodeLoad;
 use simulation::{Simulation, growth};
 
 /// The event counter for requests sent by workloads that keep their own history.
@@ -105,17 +105,6 @@ pub struct Report {
 #[must_use]
 pub fn run_seed(seed: u64, profile: &Profile) -> Report {
     Simulation::new(seed, profile).run()
-}
-
-/// Runs ninety nodes without faults. Returns how long they take to connect, to add ten nodes, and
-/// to converge, along with any violations.
-#[must_use]
-pub fn measure_growth(seed: u64) -> (Vec<Stage>, Vec<String>) {
-    let profile = Profile {
-        faults: false,
-        ..Profile::CROWD
-    };
-    growth::measure_growth(Simulation::new(seed, &profile))
 }
 
 /// Measures the steady-state load per node in a healthy cluster, first idle and then at two puts

@@ -16,8 +16,6 @@ pub(crate) struct Stats {
     pub(crate) steps: u64,
     /// The number of messages that nodes have sent, including those to themselves.
     pub(crate) messages: u64,
-    /// The number of bytes that nodes have received.
-    pub(crate) bytes: u64,
     /// The number of syncs of all disks.
     pub(crate) syncs: u64,
     /// The highest number of bytes that any node has read for one input, with the node and the

@@ -169,7 +169,6 @@ impl World {
         }
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();
-        self.stats.bytes += bytes.len() as u64;
         self.record_trace_event(b"deliver", to, from as u64);
         self.stats.trace.update(&bytes);
         let mut message = match Message::decode(&bytes) {
