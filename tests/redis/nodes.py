@@ -47,30 +47,18 @@ def free_ports(count):
             return ports[0]
 
 
-def cpu_seconds(store):
-    """The CPU time of all servers, and of the child processes that run scripts."""
-    seconds, pids = 0, [process.pid for process in store.processes.values()]
-    for pid in pids:
-        with suppress(OSError):  # The process or thread has just ended.
-            # The clock of clock_getcpuclockid(3). /proc has only a resolution of 10 ms.
-            seconds += time.clock_gettime(~pid << 3 | 2)
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            seconds += sum(map(int, fields[13:15])) / os.sysconf("SC_CLK_TCK")  # Ended children
-            for children in Path(f"/proc/{pid}/task").glob("*/children"):
-                pids.extend(map(int, children.read_text().split()))
-    return seconds
-
-
 class Nodes:
     """Creates the files of nodes, numbered from 0. Leaving `with` stops and removes them."""
 
-    def __init__(self, binary, *options, count=3, regions=()):
+    def __init__(self, binary, *options, count=3, regions=(), first_port=None, settings=None):
+        """`settings` are environment variables for the servers."""
         self.binary = binary
+        self.environment = ENVIRONMENT | (settings or {})
         self.options = options
         self.processes = {}
         self.temporary = tempfile.TemporaryDirectory(prefix="quorate-redis-")
         self.dir = Path(self.temporary.name)
-        first = free_ports(2 * count)
+        first = first_port or free_ports(2 * count)
         self.http_ports = list(range(first, first + count))
         self.redis_ports = [port + count for port in self.http_ports]
         layout = ["--nodes", count, *(f"--regions={region}" for region in regions)]
@@ -100,7 +88,8 @@ class Nodes:
     def spawn(self, key, name, *arguments):
         with open(self.dir / f"{name}.log", "ab") as log:
             command = [self.binary, *arguments]
-            self.processes[key] = subprocess.Popen(command, env=ENVIRONMENT, stdout=log, stderr=log)
+            process = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
+            self.processes[key] = process
 
     def start_gateway(self):
         """Starts a gateway for the running nodes, and waits until it is ready."""
