@@ -6,7 +6,8 @@ use std::sync::OnceLock;
 
 /// Returns the path of the `quorate` binary, which lies beside the tests.
 ///
-/// Cargo builds it before the process tests. Benchmarks need `cargo build --release` first.
+/// Cargo builds it before the process tests. Benchmarks need
+/// `cargo build --release -p quorate-cli` first.
 ///
 /// The environment variable `BENCH_BINARY` names another binary, so that a benchmark can compare
 /// two versions.
