@@ -128,7 +128,9 @@ fn with_a_node_that_missed_a_drop() -> Cluster {
 #[test]
 fn a_put_by_a_node_that_missed_a_drop_has_an_unknown_outcome() {
     let mut c = with_a_node_that_missed_a_drop();
-    assert!(c.call(2, put("k", "lost")).timeout().may_have_written);
+    // Without a context, the reconnected node would read first, and learn of the drop in time.
+    let lost = put("k", "lost").with_empty_context();
+    assert!(c.call(2, lost).timeout().may_have_written);
     c.store(2, put("k", "new"));
     for at in 0..3 {
         assert_eq!(c.read(at, get("k").with(r(3))), ["new"], "n{at}");

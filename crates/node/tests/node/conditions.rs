@@ -136,7 +136,7 @@ fn a_conditional_put_carries_the_removals_that_it_has_read() {
         for (at, peer) in [(1, 0), (1, 2), (0, 1)] {
             c.up(at, peer);
         }
-        c.wire.clear();
+        c.wire.retain(is_commit_report);
         c.settle();
         assert_eq!(c.read_all("k"), ["new"]);
     }

@@ -27,7 +27,7 @@ fn a_full_disk_does_not_delay_exchanges_of_other_nodes() {
         anti_entropy_interval: 4 * SECOND,
         ..Limits::default()
     };
-    let mut c = Cluster::with_maintenance(3, limits);
+    let mut c = Cluster::starting(3, limits);
     c.quietly(|c| c.run_in_steps(SECOND, MS));
 
     c.set_free_bytes(1, 1);
@@ -60,7 +60,7 @@ fn every_pair_of_replicas_is_compared_in_each_interval() {
         anti_entropy_interval: interval,
         ..Limits::default()
     };
-    let mut c = Cluster::with_maintenance(4, limits);
+    let mut c = Cluster::starting(4, limits);
     c.quietly(|c| c.run_in_steps(SECOND, MS));
     for at in 0..4 {
         let oldest = c.nodes[at].maintenance_status().oldest;

@@ -69,6 +69,7 @@ fn get_with_a_stale_replica() {
         c.down(0, 1);
         c.store(0, put("milk", "two litres").with_context(&seen));
         c.up(0, 1);
+        c.settle();
     });
     c.note("-- n1 missed the last put");
     c.call(0, get("milk"));

@@ -228,8 +228,7 @@ fn at_key(key: &str, request: Request) -> Request {
 /// Two stocks and an order: if one stock is empty, the other one is not changed either.
 #[test]
 fn changes_of_counters_succeed_or_fail_together() {
-    let mut c = Cluster::of(5);
-    c.set_clocks(0);
+    let mut c = Cluster::of(5).with_clocks();
     let mut counters = with_kind(BucketKind::Counter);
     counters.group_by = Some("/".to_owned());
     c.manage(0, BucketAction::Set(counters));
@@ -260,8 +259,7 @@ fn changes_of_counters_succeed_or_fail_together() {
 
 #[test]
 fn a_value_of_a_batch_can_expire() {
-    let mut c = five_with_groups();
-    c.set_clocks(0);
+    let mut c = five_with_groups().with_clocks();
     let writes = [
         with_test_ttl(put("ada/lock", "v")),
         put("ada/1", "a").on_condition(Condition::Absent),

@@ -370,6 +370,7 @@ fn during_handoff() -> (Cluster, [usize; 3], Vec<usize>) {
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.open_links(p[2]);
     c.pass(MS);
+    c.deliver_all(is_commit_report);
     assert_eq!(
         c.in_flight(|e| e.has_endpoints(f[0], p[2]) && is_merge(e)),
         1

@@ -339,6 +339,9 @@ impl World {
             self.c.pass(6 * SECOND);
             self.check_responses();
         }
+        // A restarted node loads its Merkle trees in the background, one step per wake-up.
+        self.c.run_in_steps(200 * MS, 10 * MS);
+        self.check_responses();
         for (i, node) in self.c.nodes.iter().enumerate() {
             assert_eq!(node.in_flight(), 0, "n{i}");
             // If the disk of a target has failed, its hints are sent again and again.

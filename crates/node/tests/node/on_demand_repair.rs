@@ -14,7 +14,7 @@ fn hourly(nodes: usize) -> Cluster {
         anti_entropy_interval: HOUR,
         ..Limits::default()
     };
-    let mut c = Cluster::with_maintenance(nodes, limits);
+    let mut c = Cluster::starting(nodes, limits);
     c.quietly(|c| c.run_in_steps(600 * MS, MS));
     c
 }
@@ -137,9 +137,6 @@ fn impossible_repairs_are_rejected() {
         c.rejection(asked),
         Rejection::InvalidArgument(reason) if reason.contains("0 to 7")
     );
-    let mut c = Cluster::of(3);
-    let asked = repair(&mut c, 0, 0);
-    assert_matches!(c.rejection(asked), Rejection::InvalidArgument(_));
 }
 
 #[test]

@@ -18,7 +18,9 @@ fn reporting_nodes(status: &ClusterStatus) -> Vec<&str> {
 
 #[test]
 fn status_contains_the_report_of_every_node() {
-    let mut c = Cluster::of(3);
+    // A node reports the driver's estimate of its keys only until it has counted them.
+    let mut c = Cluster::starting(3, no_maintenance());
+    c.settle();
     let host_stats = HostStats {
         release: "1.2.3".into(),
         uptime_s: 60,
@@ -30,7 +32,12 @@ fn status_contains_the_report_of_every_node() {
         certificate: CertificateValidity::default(),
         ..HostStats::default()
     };
+    // n1 is ready once it has compared its clock with the one that n0 reports on reconnecting.
+    c.set_clock_to(0, host_stats.clock_ms);
     c.report(1, host_stats);
+    c.unlink(0, 1);
+    c.link(0, 1);
+    c.settle();
     c.down(2, 0);
     let status = c.call(0, Request::Status).status();
     assert_eq!((status.node.as_str(), status.silent.len()), ("n0", 0));

@@ -139,8 +139,7 @@ fn a_put_that_reads_first_ends_at_its_own_deadline() {
 /// Such a put reads first, because the new expiry time depends on whether there is a value.
 #[test]
 fn a_put_with_a_context_keeps_a_sibling_that_its_read_has_found() {
-    let mut c = Cluster::of(3);
-    c.set_clocks(0);
+    let mut c = Cluster::of(3).with_clocks();
     let seen = c.call(0, put("k", "old")).context();
     c.store(1, put("k", "theirs").with_empty_context());
     let new = with_expiry(put("k", "mine"), ExpirySpec::MsIfNew(60_000)).with_context(&seen);

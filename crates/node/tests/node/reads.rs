@@ -174,6 +174,7 @@ fn an_unresponsive_node_is_avoided_at_once_and_probed_later() {
     }
     assert_eq!(c.total("Probed"), 1, "once a second");
     c.pass(2 * SECOND);
+    c.wire.retain(|e| !is_commit_report(e));
     let mut reads = 0;
     while asked_by_n0(&c).is_empty() {
         let read = c.submit(0, get("k"));
@@ -668,6 +669,7 @@ fn read_repairs_respect_their_rate_limit() {
             c.settle();
         }
         c.pass(100 * MS);
+        c.deliver_all(is_commit_report);
     }
     let seconds = c.now.since(began).as_secs() as usize;
     assert!(c.total("RepairDropped") > 0);

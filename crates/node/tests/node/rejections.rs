@@ -78,10 +78,11 @@ fn a_node_stores_nothing_for_partitions_that_it_does_not_own() {
         c.read_message(3, &key, false),
         c.read_message(4, &key, true),
     ];
+    let last_commit = c.disks[3].pending().last;
     for message in messages {
         assert_malformed(&c.replies_to(0, 3, message));
     }
-    assert_eq!(c.disks[3].pending().last.0, 0);
+    assert_eq!(c.disks[3].pending().last, last_commit);
 }
 
 #[test]

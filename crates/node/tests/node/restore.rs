@@ -72,8 +72,7 @@ fn invalid_restores_are_rejected_and_change_nothing() {
         PUT_VALUES_MAX, SIBLINGS_SHOWN_MAX,
         "what one response shows"
     );
-    let mut c = Cluster::limited(3, |l| l.max_siblings = 64);
-    c.set_clock(0, 0);
+    let mut c = Cluster::limited(3, |l| l.max_siblings = 64).with_clocks();
     c.store(0, put(KEY, "old"));
     let ended = with_expiry(restore(&["a", "b"]), ExpirySpec::Until(1));
     for (request, is_rejected) in [

@@ -178,7 +178,9 @@ fn a_put_after_an_acknowledged_creation_is_not_acknowledged_in_the_old_generatio
     c.create_with_kind(BucketKind::Set);
     c.open_links(2);
     c.wire.clear();
-    assert_matches!(c.call(2, put("k", "v")), Response::QuorumTimeout(_));
+    // Without a context, the reconnected node would read first, and reject the put.
+    let write = put("k", "v").with_empty_context();
+    assert_matches!(c.call(2, write), Response::QuorumTimeout(_));
 }
 
 #[test]

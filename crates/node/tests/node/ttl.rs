@@ -9,9 +9,7 @@ use crate::harness::*;
 
 /// Three nodes that know the time. They delete nothing.
 fn keeping() -> Cluster {
-    let mut c = Cluster::limited(3, |l| l.ttl_skew_max = SKEW);
-    c.set_clocks(0);
-    c
+    Cluster::limited(3, |l| l.ttl_skew_max = SKEW).with_clocks()
 }
 
 #[test]
@@ -331,7 +329,8 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
         slice_units: 16,
         ..Limits::default()
     };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+    // A single node trusts its clock. With peers, it would delete nothing after such jumps.
+    let mut c = Cluster::with(&["here"], BucketDefaults::default(), limits);
     c.set_clock_to(0, NOON);
     for i in 0..9u64 {
         // Some keys have two values with different expiry times.
@@ -375,10 +374,9 @@ fn expired_values_do_not_count_for_the_sibling_limit() {
     let limits = Limits {
         ttl_skew_max: HOUR,
         max_siblings: 3,
-        ..Limits::default()
+        ..no_maintenance()
     };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    c.set_clocks(0);
+    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits).with_clocks();
     // There are no reads, and each value expires before the next put.
     for i in 0..20 {
         c.store(i % 3, with_test_ttl(put("k", "v")).with(w(3)));

@@ -70,7 +70,7 @@ struct Cost {
 }
 
 fn costs_by_minute(bucket: PropertyChanges, round: impl Fn(&mut Client)) -> [Cost; 3] {
-    let cluster = Cluster::with_maintenance(NODES, Limits::default());
+    let cluster = Cluster::starting(NODES, Limits::default());
     let mut client = Client {
         cluster: cluster.comparing_tables().with_bucket(bucket),
         session: None,

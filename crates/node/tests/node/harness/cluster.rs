@@ -11,6 +11,7 @@ use quorate_ring::{Layout, NodeId};
 use quorate_storage::memory::MemoryDisk;
 
 use super::log::IdAliases;
+use super::messages::is_exchange_message;
 
 /// A failing test prints this many lines from the end of its log.
 const LINES_SHOWN: usize = 1_000;
@@ -40,12 +41,13 @@ pub(crate) struct Cluster {
     pub(crate) log: String,
     /// Whether the nodes synchronise their bucket tables.
     pub(crate) compares_tables: bool,
+    /// Whether the network drops all anti-entropy messages.
+    pub(super) drops_exchanges: bool,
     /// Per-request reports, which nodes emit only if configured to.
     pub(crate) own_replica: Vec<(usize, LocalReplicaEvent)>,
     pub(crate) slow: Vec<(usize, SlowRequest)>,
     pub(crate) defaults: BucketDefaults,
     pub(super) limits: Limits,
-    pub(super) maintenance: bool,
     pub(super) starts: Vec<u8>,
     /// Which disks have failed and reported that.
     pub(super) failed: Vec<bool>,
@@ -83,6 +85,8 @@ impl Cluster {
                 // Nodes synchronise their bucket tables whenever they connect. Few tests need that.
                 Output::Send(_, Message::Replica(_, _, ReplicaRequest::Buckets(_)))
                     if !self.compares_tables => {}
+                Output::Send(_, message)
+                    if self.drops_exchanges && is_exchange_message(&message) => {}
                 Output::Send(to, message) if !self.may_send(at, to, &message) => {}
                 Output::Send(to, message) => {
                     let line = self.message(at, &message);

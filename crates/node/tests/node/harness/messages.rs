@@ -72,30 +72,42 @@ pub(crate) fn is_ownership_request(envelope: &Envelope) -> bool {
 
 /// Whether a message is part of an exchange.
 pub(crate) fn is_exchange(e: &Envelope) -> bool {
-    use MaintenanceReply as Reply;
-    let is_request = matches!(
-        e.as_maintenance(),
-        Some(
+    is_exchange_message(&e.message)
+}
+
+pub(super) fn is_exchange_message(message: &Message) -> bool {
+    match message {
+        Message::Replica(_, _, ReplicaRequest::Maintenance(request)) => matches!(
+            **request,
             MaintenanceRequest::Roots(_)
                 | MaintenanceRequest::Root(_)
                 | MaintenanceRequest::Parts(_)
                 | MaintenanceRequest::Tombstones(_)
                 | MaintenanceRequest::Reconcile(_)
                 | MaintenanceRequest::Stream(_)
-        )
-    );
-    let is_reply = matches!(
+        ),
+        Message::Reply(_, ReplicaReply::Maintenance(reply)) => matches!(
+            **reply,
+            MaintenanceReply::Roots(_)
+                | MaintenanceReply::Root(..)
+                | MaintenanceReply::Parts(_)
+                | MaintenanceReply::Tombstones(..)
+                | MaintenanceReply::Records(_)
+                | MaintenanceReply::Stream(_)
+        ),
+        _ => false,
+    }
+}
+
+/// Whether a message is a commit report or the reply to one.
+pub(crate) fn is_commit_report(e: &Envelope) -> bool {
+    matches!(
+        e.as_maintenance(),
+        Some(MaintenanceRequest::CommitReport(_))
+    ) || matches!(
         e.as_maintenance_reply(),
-        Some(
-            Reply::Roots(_)
-                | Reply::Root(..)
-                | Reply::Parts(_)
-                | Reply::Tombstones(..)
-                | Reply::Records(_)
-                | Reply::Stream(_)
-        )
-    );
-    is_request || is_reply
+        Some(MaintenanceReply::Known { .. })
+    )
 }
 
 /// Whether a message carries a replica's dot statuses and record.

@@ -1,5 +1,4 @@
-//! Cluster constructors. Only some of them enable maintenance; each test's limits then determine
-//! how often each maintenance task runs.
+//! Cluster constructors. Each test's limits determine how often each maintenance task runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -77,41 +76,49 @@ pub(crate) fn with_roles(c: Cluster) -> (Cluster, [usize; 3], Vec<usize>) {
 }
 
 impl Cluster {
-    // ---- Without maintenance ----
+    // ---- At rest, and replicas that diverge stay divergent ----
 
-    /// Connected nodes in one region.
+    /// Active nodes in one region, with the limits of [`no_maintenance`]. See [`Cluster::with`].
     pub(crate) fn of(nodes: usize) -> Self {
         Cluster::in_regions(&vec!["here"; nodes])
     }
 
-    /// Creates one node per entry in `regions`.
+    /// Like [`Cluster::of`], with one node per entry in `regions`.
     pub(crate) fn in_regions(regions: &[&str]) -> Self {
-        Cluster::with(regions, BucketDefaults::default(), Limits::default())
+        Cluster::with(regions, BucketDefaults::default(), no_maintenance())
     }
 
-    /// Like [`Cluster::of`], with a change to the default limits.
+    /// Like [`Cluster::of`], with a change to its limits.
     pub(crate) fn limited(nodes: usize, change: impl FnOnce(&mut Limits)) -> Self {
-        let mut limits = Limits::default();
+        let mut limits = no_maintenance();
         change(&mut limits);
         Cluster::with(&vec!["here"; nodes], BucketDefaults::default(), limits)
     }
 
-    /// Like [`Cluster::of`], with a bucket of this kind.
+    /// Like [`Cluster::of`], with synchronised clocks and a bucket of this kind.
     pub(crate) fn of_kind(nodes: usize, kind: BucketKind) -> Self {
-        let mut c = Cluster::of(nodes);
+        let mut c = Cluster::of(nodes).with_clocks();
         c.create_with_kind(kind);
         c
     }
 
+    /// Creates one node per entry in `regions`, and runs the first exchanges. The network drops all
+    /// later exchanges, so that anti-entropy cannot do the work of the read repair or handoff under
+    /// test. The nodes still send commit reports every second, the next one in about 900 ms.
     pub(crate) fn with(regions: &[&str], defaults: BucketDefaults, limits: Limits) -> Self {
-        Cluster::build(regions, regions.len(), 8, defaults, limits, false)
+        let mut c = Cluster::build(regions, regions.len(), 8, defaults, limits).warmed_up();
+        c.quietly(|c| c.run_for(100 * MS));
+        c.drops_exchanges = true;
+        // Number the test's own requests from 1 in the log.
+        c.names = IdAliases::new();
+        c
     }
 
-    // ---- With maintenance ----
+    // ---- At rest, with exchanges ----
 
     /// Nodes in one region that have finished their first exchanges.
     pub(crate) fn at_rest(nodes: usize, limits: Limits) -> Self {
-        Cluster::with_maintenance(nodes, limits).warmed_up()
+        Cluster::starting(nodes, limits).warmed_up()
     }
 
     /// Like [`Cluster::at_rest`], with spare nodes that may join the layout. The nodes also
@@ -130,7 +137,7 @@ impl Cluster {
 
     /// Like [`Cluster::at_rest`], but the nodes have set and compared their clocks.
     pub(crate) fn at_rest_with_clocks(nodes: usize, limits: Limits) -> Self {
-        let mut c = Cluster::with_maintenance(nodes, limits);
+        let mut c = Cluster::starting(nodes, limits);
         c.set_clocks(0);
         c.warmed_up()
     }
@@ -172,24 +179,23 @@ impl Cluster {
         c.warmed_up()
     }
 
-    // ---- With maintenance, before the first exchanges ----
+    // ---- Before the first exchanges ----
 
-    /// Nodes in one region that also run maintenance.
-    pub(crate) fn with_maintenance(nodes: usize, limits: Limits) -> Self {
+    /// Nodes in one region that have just started and connected.
+    pub(crate) fn starting(nodes: usize, limits: Limits) -> Self {
         Cluster::with_spares(&vec!["here"; nodes], nodes, limits)
     }
 
-    /// One node for each region in the list, with maintenance. Only the first `members` nodes are
-    /// in the layout.
+    /// One node for each region in the list. Only the first `members` nodes are in the layout.
     pub(crate) fn with_spares(regions: &[&str], members: usize, limits: Limits) -> Self {
         let defaults = BucketDefaults::default();
-        Cluster::build(regions, members, 8, defaults, limits, true)
+        Cluster::build(regions, members, 8, defaults, limits)
     }
 
-    /// Like [`Cluster::in_regions`], with maintenance and this number of partitions.
+    /// One node for each region in the list, with this number of partitions.
     pub(crate) fn with_partitions(regions: &[&str], partitions: u16, limits: Limits) -> Self {
         let defaults = BucketDefaults::default();
-        Cluster::build(regions, regions.len(), partitions, defaults, limits, true)
+        Cluster::build(regions, regions.len(), partitions, defaults, limits)
     }
 
     // ---- Modifiers for a new cluster ----
@@ -203,6 +209,13 @@ impl Cluster {
     /// Runs the cluster long enough for the first exchanges and clock comparisons.
     pub(crate) fn warmed_up(mut self) -> Self {
         self.quietly(|c| c.run_for(2 * SECOND));
+        self
+    }
+
+    /// Sets the clocks, and runs until the nodes have compared them. They then show [`NOON`].
+    pub(crate) fn with_clocks(mut self) -> Self {
+        self.set_clocks(-1_000);
+        self.quietly(|c| c.run_for(SECOND));
         self
     }
 
@@ -221,7 +234,6 @@ impl Cluster {
         partitions: u16,
         defaults: BucketDefaults,
         limits: Limits,
-        maintenance: bool,
     ) -> Self {
         let spec = LayoutSpec {
             partitions,
@@ -242,11 +254,11 @@ impl Cluster {
             requests: BTreeMap::new(),
             log: String::new(),
             compares_tables: false,
+            drops_exchanges: false,
             own_replica: Vec::new(),
             slow: Vec::new(),
             defaults,
             limits,
-            maintenance,
             starts: vec![0; regions.len()],
             failed: vec![false; regions.len()],
             read_bytes_max: 0,
@@ -288,7 +300,7 @@ impl Cluster {
             secret: ContextKey::new(&SECRET),
             defaults: self.defaults.clone(),
             limits: self.limits.clone(),
-            maintenance: self.maintenance,
+            maintenance: true,
             is_founder: false,
             loss: None,
         }

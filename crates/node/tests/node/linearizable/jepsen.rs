@@ -8,7 +8,7 @@ use quorate_crdt::Value;
 use quorate_crdt::redis::Reply;
 use quorate_protocol::{BucketKind, Condition, PropertyChanges, Rejection};
 
-use super::{accept_alone, choose_unnoticed, current, empty, fenced, stock, stocked};
+use super::{accept_alone, choose_unnoticed, current, empty, fenced, is_ahead, stock, stocked};
 use crate::harness::*;
 
 /// Cassandra, 2013: timestamps ordered the writes. So an acknowledged write was lost if an earlier
@@ -16,10 +16,12 @@ use crate::harness::*;
 #[test]
 fn a_later_write_wins_against_a_faster_clock() {
     let (mut c, [owner, second, _]) = empty(BucketKind::Lww);
-    c.set_clock_to(owner, c.now_ms() + ms(SKEW));
-    c.store(owner, put(KEY, "earlier"));
+    // With a skew of five seconds, the owner would step aside.
+    c.set_clock_to(owner, c.now_ms() + ms(4 * SECOND));
+    let earlier = fenced(&mut c, owner, put(KEY, "earlier"));
     c.disconnect(owner);
     fenced(&mut c, second, put(KEY, "later"));
+    assert!(is_ahead(&c, earlier));
     c.reconnect(owner);
     assert_eq!(current(&mut c, owner), ["later"]);
 }

@@ -186,8 +186,8 @@ fn no_wall_clock_or_default_ttl_ends_a_lease() {
         ..linearizable(BucketKind::MultiValue)
     });
     token(&mut c, 0, try_lock("a"));
-    c.run_for(2 * SECOND);
     c.set_clocks(ms(2 * HOUR) as i64);
+    c.run_for(2 * SECOND);
     assert_eq!(busy(&mut c, 0, try_lock("b")).holder, "A");
 }
 

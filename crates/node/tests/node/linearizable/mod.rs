@@ -27,7 +27,7 @@ use quorate_protocol::{BucketKind, ReplicaReply, Request, Vote};
 
 use crate::harness::*;
 
-/// Three nodes without maintenance, and the primaries of [`KEY`]. The first one is its owner.
+/// Three nodes without exchanges, and the primaries of [`KEY`]. The first one is its owner.
 fn empty(kind: BucketKind) -> (Cluster, [usize; 3]) {
     let c = Cluster::of(3).with_bucket(linearizable(kind));
     let primaries = c.primaries(KEY);
@@ -39,7 +39,7 @@ fn stocked() -> (Cluster, [usize; 3]) {
     stock(Cluster::of(3))
 }
 
-/// Like [`stocked`], with maintenance. So the owner has caught up.
+/// Like [`stocked`], with exchanges, so the owner has caught up.
 fn caught_up() -> (Cluster, [usize; 3]) {
     stock(Cluster::at_rest_with_spares(3, 0, no_maintenance()))
 }
@@ -62,6 +62,11 @@ fn current(c: &mut Cluster, at: usize) -> Vec<String> {
 #[track_caller]
 fn fenced(c: &mut Cluster, at: usize, write: Request) -> u64 {
     c.call_and_wait(at, write).token()
+}
+
+/// Whether the time in a fencing token is later than the true time.
+fn is_ahead(c: &Cluster, token: u64) -> bool {
+    token / 1_000 > c.now_ms()
 }
 
 /// The owner and one other acceptor accept a write. So it is chosen, but no node knows that.

@@ -76,6 +76,7 @@ fn l4_an_acceptor_rejects_a_lower_ballot_even_after_a_power_loss() {
     c.restart(third, 0);
     c.reconnect(owner);
     c.reconnect(third);
+    c.deliver_all(is_commit_report);
     let reply = c.reply_to_proposer(late);
     assert_eq!(reply, ReplicaReply::Vote(Vote::Rejected(promised)));
     assert!(c.acceptor(third).accepted.log.is_empty());

@@ -3,7 +3,7 @@
 use quorate_crdt::redis::Reply;
 use quorate_protocol::{BucketKind, Request};
 
-use super::{caught_up, current, empty, fenced};
+use super::{caught_up, current, empty, fenced, is_ahead};
 use crate::harness::*;
 
 #[test]
@@ -41,21 +41,31 @@ fn l14_tokens_rise_within_one_millisecond_and_across_deletes() {
 #[test]
 fn l14_tokens_rise_at_an_owner_with_a_slower_clock() {
     let (mut c, [owner, second, _]) = empty(BucketKind::MultiValue);
-    c.set_clock_to(owner, c.now_ms() + ms(SKEW));
+    // With a skew of five seconds, the owner would step aside.
+    c.set_clock_to(owner, c.now_ms() + ms(4 * SECOND));
     c.store(owner, put(KEY, "a"));
     let earlier = fenced(&mut c, owner, delete(KEY));
     c.run_for(SECOND);
     assert_eq!(c.log_entries(), 0);
     c.disconnect(owner);
     assert!(fenced(&mut c, second, put(KEY, "b")) > earlier);
+    assert!(is_ahead(&c, earlier));
 }
 
-/// Runs a request while the owner's clock is 20 minutes ahead, and then corrects the clock.
+/// Runs a request while the owner's clock is 20 minutes ahead, and then corrects the clock. The
+/// clock of the last other primary is equally wrong, because an outvoted owner would step aside.
 fn with_fast_clock(c: &mut Cluster, owner: usize, request: Request) -> quorate_protocol::Response {
+    let [_, second, third] = c.primaries(KEY);
+    let other = if owner == third { second } else { third };
+    c.set_clock_to(other, c.now_ms() + ms(HOUR / 3));
+    c.run_for(SECOND);
     c.set_clock_to(owner, c.now_ms() + ms(HOUR / 3));
     let response = c.call_and_wait(owner, request);
     c.run_for(SECOND);
-    c.set_clock_to(owner, c.now_ms());
+    for at in [owner, other] {
+        c.set_clock_to(at, c.now_ms());
+    }
+    c.run_for(SECOND);
     response
 }
 
@@ -65,6 +75,7 @@ fn l13_expiry_works_normally_once_a_clock_is_corrected() {
     let token = (0..3)
         .map(|at| with_fast_clock(&mut c, at, run(KEY, "SET early")).token())
         .max();
+    assert!(token.is_some_and(|token| is_ahead(&c, token)));
     assert!(Some(fenced(&mut c, 0, run(KEY, "DEL"))) > token);
 
     assert_eq!(c.redis(0, KEY, "SET a NX PX 1000"), Reply::ok());
@@ -77,7 +88,8 @@ fn l13_expiry_works_normally_once_a_clock_is_corrected() {
 #[test]
 fn l13_operation_ids_work_normally_once_a_clock_is_corrected() {
     let (mut c, [owner, ..]) = empty(BucketKind::Counter);
-    with_fast_clock(&mut c, owner, increment(1));
+    let token = with_fast_clock(&mut c, owner, increment(1)).token();
+    assert!(is_ahead(&c, token));
     let high = c.now_ms() >> 16;
     let low = c.now_ms() & 0xffff;
     let id = format!("{high:08x}-{low:04x}-7def-8123-456789abcdef");
