@@ -25,10 +25,6 @@ pub struct Config {
     pub defaults: BucketDefaults,
     /// The limits for requests and for background work.
     pub limits: Limits,
-    /// Whether this node runs background maintenance: it reports its commit number to other nodes,
-    /// exchanges data with them, and garbage-collects tombstones. Only tests of other features
-    /// switch this off.
-    pub maintenance: bool,
     /// Whether the data directory was created together with the cluster, by `quorate init`. The
     /// driver must never set this for a directory that replaces another one.
     pub is_founder: bool,

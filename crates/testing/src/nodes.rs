@@ -221,7 +221,6 @@ impl ClusterDriver {
             secret: ContextKey::new(&[7; 32]),
             defaults: BucketDefaults::default(),
             limits: Limits::default(),
-            maintenance: true,
             // Every node counts as a founder, because disks are never replaced here.
             is_founder: true,
             loss: None,

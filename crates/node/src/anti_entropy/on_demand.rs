@@ -81,17 +81,8 @@ impl AntiEntropy {
         waiter: Waiter,
         vnode: VnodeId,
     ) {
-        let rejection = if !cx.config.maintenance {
-            Some(Rejection::InvalidArgument(
-                "anti-entropy is disabled on this node".to_owned(),
-            ))
-        } else if self.demands.len() >= DEMANDS_MAX {
-            Some(Rejection::Overloaded)
-        } else {
-            None
-        };
-        if let Some(rejection) = rejection {
-            cx.reply(waiter, ReplicaReply::Rejected(rejection));
+        if self.demands.len() >= DEMANDS_MAX {
+            cx.reply(waiter, ReplicaReply::Rejected(Rejection::Overloaded));
             return;
         }
         let others = cx.primaries(vnode).into_iter();

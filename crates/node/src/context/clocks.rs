@@ -135,11 +135,7 @@ impl NodeContext {
 
     /// The number of nodes that report their clocks to each other, including this one.
     fn clock_reporter_count(&self) -> usize {
-        if self.config.maintenance {
-            1 + self.peers.len()
-        } else {
-            1
-        }
+        1 + self.peers.len()
     }
 
     /// Advances the replica's wall clock to the time of the current input.

@@ -141,10 +141,8 @@ impl NodeContext {
             });
         }
         self.monitoring = HeartbeatTopology::new(&self.layouts, me);
-        if self.config.maintenance {
-            let verifiers = self.verifiers();
-            self.replica.set_verifiers(verifiers);
-        }
+        let verifiers = self.verifiers();
+        self.replica.set_verifiers(verifiers);
         self.update_member_state();
     }
 

@@ -107,7 +107,7 @@ impl NodeContext {
     /// Whether this node has learned the layouts and the bucket table since it last lost state.
     fn has_learned_cluster(&self) -> bool {
         let losses = Some(self.replica.losses());
-        !self.config.maintenance || self.lifecycle.row.synced_after_losses == losses
+        self.lifecycle.row.synced_after_losses == losses
     }
 
     /// The newest layout version under which this node may have cast a vote that it has since lost.
@@ -116,7 +116,7 @@ impl NodeContext {
     pub(crate) fn amnesia_up_to(&self) -> Option<u64> {
         let row = &self.lifecycle.row;
         let losses = Some(self.replica.losses());
-        let has_recovered = !self.config.maintenance || row.recovered_after_losses == losses;
+        let has_recovered = row.recovered_after_losses == losses;
         has_recovered.then_some(row.amnesia_up_to)
     }
 

@@ -139,11 +139,6 @@ impl NodeContext {
     /// replicas there. Reads in that region may miss writes from now on.
     fn mark_lagging_vnodes(&mut self) {
         let now = self.now;
-        // Mark nothing while maintenance is disabled, because no exchange would run to clear the
-        // mark.
-        if !self.config.maintenance {
-            return;
-        }
         let own = self.own_vnodes();
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
@@ -305,9 +300,7 @@ impl NodeContext {
                 Some(lag) => region.add_lag(now, lag),
                 // No replica in this region acknowledged the probe, so mark the vnode as behind
                 // there.
-                None if self.config.maintenance
-                    && !self.replicas_in_region(name, probe.vnode).is_empty() =>
-                {
+                None if !self.replicas_in_region(name, probe.vnode).is_empty() => {
                     region.behind.entry(probe.vnode).or_insert(probe.began);
                 }
                 None => {}

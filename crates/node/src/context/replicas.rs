@@ -34,9 +34,7 @@ impl NodeContext {
     /// up. Replicas in other regions are ignored, because they are compared less often and most
     /// reads do not query them either.
     pub(crate) fn may_be_behind(&self, vnode: VnodeId) -> bool {
-        // Never report a replica as behind while maintenance is disabled, because no exchange would
-        // run to catch it up.
-        if !self.config.maintenance || !self.is_replica(vnode) {
+        if !self.is_replica(vnode) {
             return false;
         }
         if !self.replica.is_complete(vnode) {
@@ -128,9 +126,6 @@ impl NodeContext {
 
     /// Returns the least recently compared pair of replicas, for `quorate status`.
     pub(crate) fn oldest_exchange(&self) -> Option<OldestExchangeInfo> {
-        if !self.config.maintenance {
-            return None;
-        }
         let own_region = self.region_of(self.config.me);
         // In each interval, a vnode is compared with only one replica per remote region, so only
         // the latest comparison with each such region counts.

@@ -32,7 +32,7 @@ macro_rules! workers {
 
 impl NodeContext {
     pub(super) fn can_run_maintenance(&self) -> bool {
-        self.config.maintenance && self.replica.disk_failure().is_none()
+        self.replica.disk_failure().is_none()
     }
 }
 

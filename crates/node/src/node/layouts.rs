@@ -176,7 +176,7 @@ impl Node {
         self.cx.broadcast_layouts();
         self.coordinator
             .retarget_requests(&mut self.cx, reads_switch);
-        if has_layout_retired && self.cx.config.maintenance {
+        if has_layout_retired {
             self.cx.report_commits(self.cx.up_peers());
         }
         self.remove_old_peers();

@@ -33,7 +33,7 @@ use crate::replica::{Corruption, CorruptionKind};
 use crate::time::Time;
 
 impl Node {
-    /// When the next report or timeout is due. `None` if this node does no maintenance.
+    /// When the next report or timeout is due. `None` if this node's disk has failed.
     pub(crate) fn maintenance_due_at(&self) -> Option<Time> {
         if !self.cx.can_run_maintenance() {
             return None;
@@ -106,11 +106,9 @@ impl Node {
     /// vnodes that both nodes hold.
     pub(crate) fn on_maintenance_peer_up(&mut self, node: NodeId) {
         self.cx.on_region_node_up(node);
-        if self.cx.config.maintenance {
-            self.cx.report_commits([node]);
-            self.anti_entropy
-                .schedule_comparisons_with(&mut self.cx, node);
-        }
+        self.cx.report_commits([node]);
+        self.anti_entropy
+            .schedule_comparisons_with(&mut self.cx, node);
     }
 
     /// Fails all maintenance requests and exchanges that are waiting for a node that has become
@@ -124,9 +122,7 @@ impl Node {
         }
         self.anti_entropy.interrupt_all_with(&mut self.cx, node);
         self.cx.on_region_node_down(node);
-        if self.cx.config.maintenance {
-            self.catch_up_after_relay_loss(node);
-        }
+        self.catch_up_after_relay_loss(node);
     }
 
     /// Handles a reply if it belongs to a maintenance request, and returns whether it did.
@@ -297,7 +293,7 @@ impl Node {
     pub(crate) fn suspect_partition(&mut self) {
         let mut idle = self.cx.up_peers();
         idle.retain(|node| self.cx.monitoring.is_idle(*node));
-        if self.cx.config.maintenance && !idle.is_empty() {
+        if !idle.is_empty() {
             self.treat_as_reconnected(&idle);
             self.commit_report_at = self.cx.now;
         }

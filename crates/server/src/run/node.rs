@@ -430,7 +430,6 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
             bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
             ..defaults
         },
-        maintenance: true,
         is_founder: StartMarker::read(&config.data_dir) == Some(StartMarker::Init),
         loss,
     }

@@ -155,7 +155,6 @@ impl Cluster {
                 slice_pause: Duration::from_micros(500),
                 ..self.limits.clone()
             },
-            maintenance: true,
             is_founder: self.is_founder(i),
             loss: self.hosts[i].loss,
         };

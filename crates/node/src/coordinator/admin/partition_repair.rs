@@ -24,11 +24,6 @@ impl Coordinator {
         request_cx: RequestContext,
         repair: RepairRequest,
     ) -> Result<(), Rejection> {
-        if !cx.config.maintenance {
-            return Err(Rejection::InvalidArgument(
-                "anti-entropy is disabled on this node".to_owned(),
-            ));
-        }
         let partitions = cx.layouts.partitions();
         if repair.partition >= partitions {
             return Err(Rejection::InvalidArgument(format!(

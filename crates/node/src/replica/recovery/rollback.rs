@@ -66,7 +66,7 @@ pub(crate) struct RollbackDetector {
     not_durable: VecDeque<(CommitSeq, u64)>,
     /// How often this node has lost state.
     losses: u64,
-    /// The peers to verify against. `None` if verification is not required.
+    /// The peers to verify against. `None` until the node has loaded its layouts.
     verifiers: Option<VerifierSet>,
     /// The peers that have reported the commit number that they remember for this node.
     responders: BTreeSet<NodeId>,
@@ -96,7 +96,7 @@ impl RollbackDetector {
             losses,
             verifiers: None,
             responders: BTreeSet::new(),
-            state: LifecycleState::Active,
+            state: LifecycleState::Verifying,
             peer_commits,
             unstored: BTreeSet::new(),
             store_at: None,
@@ -210,9 +210,6 @@ impl RollbackDetector {
 
     /// Sets the peers against which this node verifies its commit number.
     pub(crate) fn set_verifiers(&mut self, verifiers: VerifierSet) {
-        if self.verifiers.is_none() {
-            self.state = LifecycleState::Verifying;
-        }
         self.verifiers = Some(verifiers);
         self.update_verification_state(true);
     }

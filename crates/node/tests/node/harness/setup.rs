@@ -300,7 +300,6 @@ impl Cluster {
             secret: ContextKey::new(&SECRET),
             defaults: self.defaults.clone(),
             limits: self.limits.clone(),
-            maintenance: true,
             is_founder: false,
             loss: None,
         }
