@@ -12,7 +12,7 @@ use crate::failure::Failure;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// The cluster that a command talks to.
+/// Cluster connection options.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Cluster")]
 pub(crate) struct ClusterArgs {
@@ -37,7 +37,7 @@ pub(crate) struct ClusterArgs {
     pub(crate) client_region: Option<String>,
 }
 
-/// The location of the CA's key.
+/// The CA key location.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CaArgs {
     /// CA directory, or the cluster directory containing it [default: the directory of client.toml]
@@ -155,7 +155,7 @@ impl TtlArgs {
     }
 }
 
-/// Whether a read also changes when the value expires.
+/// The TTL extension that a read applies.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct TouchArgs {
     /// Extend the TTL to at least this duration
@@ -191,7 +191,7 @@ impl WriteArgs {
     }
 }
 
-/// How long certificates are valid.
+/// Certificate lifetime options.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ValidityArgs {
     /// Certificate lifetime, such as 90d; renew with a CA node (`ca_dir`) or a scheduled `quorate
@@ -232,7 +232,7 @@ impl ValidityArgs {
     }
 }
 
-/// The timeout of one request.
+/// The request timeout.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct TimeoutArgs {
     /// Request timeout [default: 5s]

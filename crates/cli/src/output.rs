@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::failure::Failure;
 
-/// The format of results.
+/// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Format {
     /// Human-readable table

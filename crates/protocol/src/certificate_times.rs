@@ -15,8 +15,8 @@ const YEAR_9999_S: u64 = 253_402_300_799;
 /// period.
 const CA_WARNING_S: u64 = 60 * 86_400;
 
-/// The validity of a certificate, in seconds since the Unix epoch. All fields are 0 if it is
-/// unknown.
+/// A certificate's validity period, in seconds since the Unix epoch. All fields are 0 if the period
+/// is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -46,7 +46,8 @@ pub struct Explanation {
     pub layout_version: u64,
     /// The key's partition.
     pub partition: u16,
-    /// The bucket generation. Dropping the bucket increments it, and creating it may.
+    /// The bucket generation. Increases when the bucket is dropped, and may increase when the
+    /// bucket is created.
     pub generation: u32,
     /// The required quorums, as text.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -298,7 +299,7 @@ pub struct NonExpiringKeyStats {
     pub keys: u64,
 }
 
-/// The largest partition of a node. Sizes are those of keys and values, before compression.
+/// A node's largest partition. Sizes cover keys and values, before compression.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -312,7 +313,7 @@ pub struct LargestPartitionStats {
     pub group: Option<LargestGroupStats>,
 }
 
-/// The largest group of a partition.
+/// The largest key group in a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -365,7 +366,7 @@ pub struct TrafficStats {
     /// Reads and writes per full minute over the last hour, oldest first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub requests_by_minute: Vec<u64>,
-    /// Per-minute `p99_us` over the same period.
+    /// Per-minute `p99_us` over the same period as `requests_by_minute`.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub p99_us_by_minute: Vec<u64>,
     /// Recent requests slower than `slow_request_threshold`, newest first.
@@ -378,7 +379,7 @@ pub struct TrafficStats {
     /// disabled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub redis: Option<RedisTraffic>,
-    /// Absent unless the node is overloaded.
+    /// Overload statistics. Absent unless the node is overloaded.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub overload: Option<OverloadStatus>,
 }
@@ -396,7 +397,7 @@ pub struct SlowRequestReport {
     pub bucket: String,
     /// Duration in microseconds.
     pub took_us: u64,
-    /// What it waited for, such as `no response from node-2`.
+    /// What the request waited for, such as `no response from node-2`.
     pub reason: String,
 }
 
@@ -462,9 +463,9 @@ pub struct NonMember {
     pub quic: String,
     /// The HTTP address, `host:port`. Empty if unknown.
     pub http: String,
-    /// Whether it was in a previous layout.
+    /// Whether the node was in a previous layout.
     pub has_left: bool,
-    /// Whether it runs from a copy of another node's files, with the same id and name. Peers reject
-    /// such a clone.
+    /// Whether the node runs from a copy of another node's files, with the same id and name. Peers
+    /// reject such a clone.
     pub is_duplicate: bool,
 }

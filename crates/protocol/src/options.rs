@@ -17,10 +17,9 @@ pub struct Options {
     pub r: Option<Quorum>,
     /// The number of replicas that must accept a write.
     pub w: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that respond to a read. See also
-    /// [`Options::needs_primary`].
+    /// The minimum number of primaries in the read quorum. See also [`Options::needs_primary`].
     pub pr: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that accept a write.
+    /// The minimum number of primaries in the write quorum.
     pub pw: Option<Quorum>,
     /// The number of replicas that must have synced a write to disk.
     pub dw: Option<Quorum>,

@@ -43,7 +43,7 @@ impl fmt::Display for RegionsDisplay<'_> {
 
 /// A cross-region link and its replication lag.
 ///
-/// Each node reports its own links. The overview of a cluster combines those of all nodes in a
+/// Each node reports its own links. The cluster overview aggregates the links of all nodes in a
 /// region.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
@@ -60,12 +60,12 @@ pub struct RegionLink {
     /// The replication lag in milliseconds. Never 0.
     ///
     /// Normally the 99th percentile time for recent writes to reach all remote replicas. If a
-    /// majority of a partition's remote replicas becomes unreachable, it is the time since that
-    /// outage started, until anti-entropy has resynchronized them.
+    /// majority of a partition's remote replicas becomes unreachable, the lag is the time since
+    /// that outage started, until anti-entropy has resynchronized those replicas.
     pub lag_ms: u64,
     /// Seconds since any node in the remote region was reachable. Absent if one is reachable now.
     pub unreachable_s: Option<u64>,
-    /// Absent unless writes have queued for this link for 16 seconds.
+    /// The write backlog trend. Absent unless writes have queued for this link for 16 seconds.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backlog: Option<BacklogTrend>,
 }

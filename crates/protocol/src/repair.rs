@@ -28,7 +28,7 @@ pub struct RepairSummary {
     pub keys: u64,
     /// The number of requests to other nodes.
     pub rounds: u64,
-    /// The size of the requests and replies between nodes, in bytes.
+    /// Anti-entropy traffic between nodes (requests and replies), in bytes.
     pub bytes: u64,
     /// Errors encountered during the repair. Empty on success.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -52,20 +52,20 @@ impl RepairSummary {
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MaintenanceStatus {
-    /// The number of completed exchanges initiated by this node.
+    /// The number of completed anti-entropy exchanges initiated by this node.
     pub exchanges: u64,
-    /// The number of aborted exchanges initiated by this node.
+    /// The number of aborted anti-entropy exchanges initiated by this node.
     pub exchanges_aborted: u64,
-    /// The number of keys that differed between the two replicas.
+    /// The number of keys that differed between replicas in anti-entropy exchanges.
     pub differing_keys: u64,
-    /// The number of requests that these exchanges sent to other nodes.
+    /// The number of requests that this node's anti-entropy exchanges sent to other nodes.
     pub exchange_rounds: u64,
-    /// The size of the requests and replies between nodes, in bytes.
+    /// Anti-entropy traffic between nodes (requests and replies), in bytes.
     pub exchange_bytes: u64,
     /// The number of keys with tombstones awaiting garbage collection, capped at 10,000.
     pub keys_with_tombstones: u64,
-    /// The number of keys in a missing-value check, which determines whether a value that this node
-    /// no longer stores, but another replica does, was deleted or lost.
+    /// The number of keys with a missing-value check in progress. The check determines whether a
+    /// value that is missing on this node, but present on another replica, was deleted or lost.
     pub missing_value_checks_active: u64,
     /// The number of corrupt records awaiting repair.
     pub corrupt_keys: u64,
@@ -77,7 +77,7 @@ pub struct MaintenanceStatus {
     /// The number of partitions that the node has to bootstrap for the new layout, in all
     /// keyspaces. 0 if no layout change is in progress.
     pub bootstrap_partitions: u64,
-    /// The number of these partitions that are fully transferred from all previous owners.
+    /// The number of `bootstrap_partitions` that are fully transferred from all previous owners.
     pub bootstrap_partitions_done: u64,
     /// The number of partitions that the node no longer owns and that are pending cleanup.
     pub pending_cleanup: u64,

@@ -80,7 +80,8 @@ pub struct ReportedStatus {
     pub disk_bytes: u64,
     /// Free disk space in bytes. 0 if unknown.
     pub disk_free_bytes: u64,
-    /// Disk reserve in bytes. The node stores no new values when free space drops below it.
+    /// Disk reserve in bytes. The node stores no new values when free space drops below the
+    /// reserve.
     pub disk_reserve_bytes: u64,
     /// Disk write backlog in bytes. Above its limit, the node rejects writes as overloaded.
     pub disk_backlog_bytes: u64,
@@ -94,7 +95,7 @@ pub struct ReportedStatus {
     pub uptime_s: u64,
     /// Latest layout version known to the node.
     pub layout_version: u64,
-    /// Seconds since the node received that layout, or since startup.
+    /// Seconds since the node received layout `layout_version`, or since startup.
     pub layout_s: u64,
     /// Node clock in seconds since the Unix epoch. 0 if unknown.
     pub clock_s: u64,

@@ -84,7 +84,8 @@ pub struct LayoutProgress {
     pub remaining_seconds: Option<u64>,
     /// The nodes of all live layouts.
     pub nodes: Vec<NodeProgress>,
-    /// The regions that have left a keyspace. Empty until the previous layouts have retired.
+    /// Purge status of the regions that were removed from a keyspace. Empty until the previous
+    /// layouts have retired.
     pub keyspace_purges: Vec<KeyspacePurge>,
 }
 

@@ -34,7 +34,7 @@ pub struct RegionOverview {
     pub nodes: usize,
     /// The names of the nodes that are not up.
     pub unavailable_nodes: Vec<String>,
-    /// Seconds since any of its nodes was reachable. Absent if one is reachable now.
+    /// Seconds since any node in the region was reachable. Absent if one is reachable now.
     pub unreachable_s: Option<u64>,
 }
 

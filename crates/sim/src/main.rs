@@ -30,9 +30,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Run deterministic cluster simulations
 ///
-/// Prints a line for each seed that fails, with the command to replay it. The exit code is 1 if any
-/// seed failed. Every tenth seed runs twice, to check that both runs are identical. With a single
-/// seed, all violations are printed, and `--log quorate_node=debug` prints the logs of its nodes.
+/// Prints one line per failing seed, with its replay command. The exit code is 1 if any seed
+/// failed. Every tenth seed runs twice, to check determinism. With a single seed, all violations
+/// are printed, and `--log quorate_node=debug` prints the node logs.
 #[derive(Parser)]
 #[command(name = "quorate-sim", version)]
 struct SimArgs {
@@ -52,7 +52,7 @@ struct SimArgs {
     #[arg(long, value_name = "N")]
     jobs: Option<NonZeroUsize>,
 
-    /// Write the history of a single seed to this file, with one line of JSON per operation
+    /// Write the history of a single seed to this file, as one JSON line per operation
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
 

@@ -69,7 +69,7 @@ impl GrantArgs {
 /// Create a token for HTTP clients, and print it
 ///
 /// The cluster stores only a hash, so the token cannot be shown again. Clients send it as
-/// `Authorization: Bearer TOKEN`. For clients over QUIC, use `quorate certificates issue`.
+/// `Authorization: Bearer TOKEN`. For QUIC clients, use `quorate certificates issue`.
 #[derive(clap::Args)]
 struct CreateArgs {
     /// Token name, typically the application name

@@ -25,10 +25,10 @@ const UNREACHABLE_REGION_HINT: &str =
 
 /// Manage buckets
 ///
-/// The first write creates a bucket implicitly, with the cluster defaults. Create it explicitly to
-/// set custom properties. kind, consistency, group-by and keyspace are immutable. `quorate keyspace
-/// alter` changes n and regions for all buckets in a keyspace. Other properties can be changed at
-/// any time. A request can override r, w, pr, pw, dw, sloppy and ttl.
+/// The first write creates a bucket implicitly, with the cluster defaults. Create a bucket
+/// explicitly to set custom properties. The properties kind, consistency, group-by and keyspace are
+/// immutable. `quorate keyspace alter` changes n and regions for all buckets in a keyspace. Other
+/// properties can be changed at any time. A request can override r, w, pr, pw, dw, sloppy and ttl.
 #[derive(Args)]
 pub(crate) struct BucketArgs {
     #[command(subcommand)]

@@ -25,9 +25,9 @@ use crate::runtime;
 
 /// List, issue and renew certificates
 ///
-/// Without a subcommand, this command lists the certificates. Those that expire before the CA must
-/// be renewed regularly. A node can do this for all nodes, if it has the CA's key and `ca_dir`
-/// in its configuration. Otherwise, run `renew` from a timer.
+/// Without a subcommand, lists the certificates. Certificates that expire before the CA must be
+/// renewed regularly. A node that has the CA key and is configured with `ca_dir` renews all node
+/// certificates automatically. Otherwise, run `renew` on a schedule.
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct CertificatesArgs {
@@ -94,13 +94,14 @@ struct RenewArgs {
 /// Issue a certificate and key for a client or an unreachable node
 ///
 /// With --role, issues a client certificate and writes a client.toml for the CLI and the client
-/// library to DIR. Revoke it with `quorate access revoke`. Reusing a name applies the new roles to
-/// both certificates.
+/// library to DIR. Revoke the certificate with `quorate access revoke`. Reusing a name applies the
+/// new roles to both certificates.
 ///
-/// The name `cli` needs no --role, and no valid certificate. It restores an administrator's access.
+/// Use the name `cli` to restore administrator access. This requires neither --role nor a valid
+/// certificate.
 ///
-/// Any other name without --role is a node that has lost its files or was removed. On its host,
-/// node.pem and node.key replace the certificate and the key that its configuration names. A
+/// Any other name without --role identifies a node that has lost its files or was removed. On the
+/// node's host, replace the configured certificate and key with the new node.pem and node.key. A
 /// removed node's previous certificate is revoked.
 #[derive(clap::Args)]
 struct IssueArgs {

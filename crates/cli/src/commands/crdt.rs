@@ -28,8 +28,8 @@ enum CounterCommand {
     Get(GetArgs),
     /// Add to a counter
     ///
-    /// If the outcome is unknown, an operation without --ttl is retried until --timeout expires. It
-    /// is counted only once.
+    /// If the outcome is unknown, an operation without --ttl is retried until --timeout expires.
+    /// Retries are deduplicated, so the amount is added only once.
     Add {
         #[command(flatten)]
         key: KeyArgs,
@@ -50,7 +50,7 @@ enum CounterCommand {
         #[command(flatten)]
         change: CrdtWriteArgs,
     },
-    /// Reset a counter: remove the increments that a read quorum has seen
+    /// Reset a counter by removing the increments observed by a read quorum
     Delete(DeleteArgs),
 }
 
@@ -87,14 +87,14 @@ enum SetCommand {
         #[command(flatten)]
         change: CrdtWriteArgs,
     },
-    /// Remove all elements that a read quorum has seen
+    /// Remove all elements observed by a read quorum
     Delete(DeleteArgs),
 }
 
 /// Read and update maps
 ///
-/// Create the bucket with `quorate bucket create NAME --kind map`. A field's name ends in its kind:
-/// _register, _counter, _set, _flag or _map.
+/// Create the bucket with `quorate bucket create NAME --kind map`. Each field name has a type
+/// suffix: _register, _counter, _set, _flag or _map.
 #[derive(Args)]
 pub(crate) struct MapArgs {
     #[command(subcommand)]
@@ -126,7 +126,7 @@ enum MapCommand {
         #[command(flatten)]
         change: CrdtWriteArgs,
     },
-    /// Remove all fields that a read quorum has seen
+    /// Remove all fields observed by a read quorum
     Delete(DeleteArgs),
 }
 

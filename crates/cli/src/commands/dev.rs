@@ -18,7 +18,7 @@ use crate::runtime;
 ///
 /// The nodes communicate over QUIC, as in production, and serve HTTP on consecutive ports starting
 /// at `--http-port`. Other commands run by the same user discover this cluster automatically. Stop
-/// it with SIGINT (Ctrl-C) or SIGTERM.
+/// the cluster with SIGINT (Ctrl-C) or SIGTERM.
 #[derive(clap::Args)]
 pub(crate) struct DevArgs {
     /// Number of nodes

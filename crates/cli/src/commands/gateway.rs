@@ -18,7 +18,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 ///
 /// The gateway connects with a client.toml and forwards each request to a replica, so applications
 /// need no access to the cluster network. Any number of gateways can run behind a load balancer. On
-/// SIGTERM or SIGINT, it drains in-flight requests and exits.
+/// SIGTERM or SIGINT, the gateway drains in-flight requests and exits.
 #[derive(clap::Args)]
 pub(crate) struct GatewayArgs {
     #[command(flatten)]

@@ -27,14 +27,14 @@ use crate::tree::{SkipReason, SourceDirectory};
 /// "meta" and "expires". Siblings are listed in "siblings". A counter, set or map has "type" and
 /// "value". A line with "bucket" and "properties" creates the bucket if it does not exist. An
 /// existing bucket keeps its properties and keyspace: to move data to another keyspace, create a
-/// bucket there and pass it as --bucket. Expired values are skipped and counted.
+/// bucket in that keyspace and select it with --bucket. Expired values are skipped and counted.
 ///
 /// Each key is read first and overwritten only if it differs, so an interrupted import is safe to
 /// rerun.
 ///
-/// With --dir every file of a directory becomes a key of BUCKET. The key is the path relative to
-/// the directory, with '/' as the separator. Symbolic links, names that are not UTF-8, and files
-/// that are too large or have too long a key are skipped and reported.
+/// With --dir, each file in the directory becomes a key of BUCKET. The key is the path relative to
+/// the directory, with '/' as the separator. Symbolic links, non-UTF-8 names, and files that exceed
+/// the value or key size limit are skipped and reported.
 ///
 /// With --from, copies all databases from a running Redis or Valkey server, including TTLs.
 /// Database 3 maps to the bucket redis-3. Each key is imported atomically. Incompatible keys are

@@ -36,7 +36,7 @@ const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 /// How many skipped lines are reported individually.
 const REPORTED_MAX: u64 = 20;
 
-/// How lines are processed.
+/// Options for importing JSON Lines.
 #[derive(clap::Args)]
 pub(crate) struct LineImportArgs {
     /// Target bucket; overrides the bucket in each line

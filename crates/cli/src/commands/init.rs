@@ -11,9 +11,9 @@ use crate::output::{self, Format};
 /// Generate certificates and configuration files for a new cluster
 ///
 /// Creates a cluster CA, node-I.toml and a certificate for each node, and client.toml for clients.
-/// With --nodes-per-machine, there is one file machine-I.toml for all nodes of a machine.
-/// Node I, counted from 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. The CA's
-/// private key stays in DIR/ca. It is needed only to enroll nodes and to renew certificates.
+/// With --nodes-per-machine, all nodes on a machine share one machine-I.toml. Node I, counted from
+/// 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. The CA private key stays in DIR/ca,
+/// and is needed only to enroll nodes and to renew certificates.
 #[derive(clap::Args)]
 pub(crate) struct InitArgs {
     /// Output directory; must not already contain a cluster
@@ -59,8 +59,8 @@ pub(crate) struct InitArgs {
 
     /// Use the CA in this directory, such as a company's intermediate CA [default: create one]
     ///
-    /// The directory contains ca.pem and ca.key. Without ca.key, certificates are signed elsewhere,
-    /// and commands write signing requests (*.csr) in their place.
+    /// The directory contains ca.pem and ca.key. Without ca.key, commands write certificate signing
+    /// requests (*.csr) instead of certificates, for external signing.
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
 

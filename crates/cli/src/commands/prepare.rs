@@ -25,15 +25,15 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// NAME.toml and related files to DIR. If the node is not in the initial layout, waits until a
 /// layout change is possible and applies the join. Start the node immediately afterwards.
 ///
-/// If DIR exists, the command updates the node's trusted CAs, and renews its certificate if that is
-/// due or was signed by a previous CA.
+/// If DIR exists, the command updates the node's trusted CAs, and renews the node's certificate if
+/// renewal is due or the certificate was signed by a previous CA.
 #[derive(clap::Args)]
 pub(crate) struct PrepareArgs {
     /// Cluster directory created by `quorate init`, or a copy containing layout.json, ca/ca.pem,
     /// ca/ca.key, ca/ca.conf and ca/secret
     cluster: PathBuf,
 
-    /// The directory for the node's files and data
+    /// Directory for the node's files and data
     dir: PathBuf,
 
     /// Node name; the numeric suffix is the node id, such as 4 for node-4

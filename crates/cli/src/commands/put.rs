@@ -24,9 +24,10 @@ use crate::request::KeyArgs;
 /// the same condition, only one succeeds. During node failures or network partitions, two may
 /// succeed and create siblings.
 ///
-/// In a linearizable bucket, only one succeeds even then, and a context is a condition.
+/// In a linearizable bucket, only one put succeeds even during failures, and a context acts as a
+/// condition.
 ///
-/// Prints nothing. With -o json it prints the context of this write, and its fencing token if the
+/// Prints nothing. With -o json, prints the write's causal context, and its fencing token if the
 /// bucket is linearizable.
 #[derive(clap::Args)]
 pub(crate) struct PutArgs {
@@ -46,7 +47,7 @@ pub(crate) struct PutArgs {
     #[arg(long)]
     context: Option<Context>,
 
-    /// The value's media type
+    /// Media type of the value
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
 

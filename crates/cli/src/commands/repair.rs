@@ -14,9 +14,9 @@ use crate::runtime;
 
 /// Run an anti-entropy repair on all replicas
 ///
-/// Anti-entropy runs continuously in the background. This command runs it immediately, and reports
-/// the number of differences, the cost and any unreachable replicas. The exit code is 1 if some
-/// replicas could not be compared.
+/// Anti-entropy runs continuously in the background. This command starts a repair immediately, and
+/// reports the number of differences, the cost and any unreachable replicas. The exit code is 1 if
+/// some replicas could not be compared.
 #[derive(clap::Args)]
 pub(crate) struct RepairArgs {
     /// Repair only this partition

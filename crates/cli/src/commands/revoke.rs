@@ -20,11 +20,11 @@ use crate::runtime;
 /// Revoke a token, a client certificate, or a node that is not a member
 ///
 /// Revocation is permanent, covers all renewals of a certificate, and closes open connections.
-/// Nodes that have not confirmed it are listed, and receive it later from their peers.
+/// Nodes that have not confirmed the revocation are listed, and receive it later from their peers.
 ///
-/// After revoking `cli`, create a new one with `quorate certificates issue cli DIR`, which needs
-/// the CA key. A node that leaves is revoked automatically once it has delivered its hints. If you
-/// revoke it earlier, it cannot deliver them.
+/// After revoking `cli`, issue a new certificate with `quorate certificates issue cli DIR`, which
+/// needs the CA key. A node that leaves is revoked automatically once it has delivered its hints. A
+/// node that is revoked earlier cannot deliver its remaining hints.
 #[derive(clap::Args)]
 pub(crate) struct RevokeArgs {
     /// Credential or node name

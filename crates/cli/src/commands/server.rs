@@ -17,9 +17,9 @@ use crate::runtime;
 ///
 /// Reads the configuration file, then QUORATE_… environment variables, then flags. Later values
 /// override earlier ones. On SIGTERM or SIGINT, the node drains in-flight requests and shuts down.
-/// A second signal stops it immediately, without losing acknowledged writes.
+/// A second signal stops the node immediately, without losing acknowledged writes.
 ///
-/// If the file has [nodes.NAME] tables, one process runs all of these nodes. If one fails, for
+/// If the file has [nodes.NAME] tables, one process runs all of these nodes. If a node fails, for
 /// example because of a corrupt file, the others keep running. `quorate status` shows the cause,
 /// and the node is restarted as soon as possible.
 #[derive(clap::Args)]

@@ -21,13 +21,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Bootstrap a new cluster from empty data directories
 ///
 /// A node with an empty data directory waits for its peers, because it may have lost its disk. Run
-/// this once, on the machine of one node and as the node's user, while the node runs or at most
-/// 10 minutes before it starts. It is not needed if the nodes use the data directories that
-/// `quorate init` created.
+/// this command once, on one node's machine and as that node's user, while the node is running or
+/// at most 10 minutes before it starts. The command is not needed if the nodes use the data
+/// directories that `quorate init` created.
 ///
-/// Never run it while any node still has data of the cluster: the cluster would split. The command
-/// fails if local files or a reachable peer show that the cluster exists. If all disks are lost,
-/// restore a backup into a new cluster from `quorate init`.
+/// Never run this command while any node still has cluster data: doing so causes a split brain. The
+/// command fails if local files or a reachable peer show that the cluster exists. If all disks are
+/// lost, restore a backup into a new cluster from `quorate init`.
 #[derive(clap::Args)]
 pub(crate) struct CreateClusterArgs {
     /// Node configuration file
@@ -38,9 +38,9 @@ pub(crate) struct CreateClusterArgs {
 /// Force a restored node to start without an intact peer
 ///
 /// A node with a restored data directory waits for a peer with intact data. If there is none, as in
-/// a single-node cluster, run this on the node with the newest data, as the node's user. Its layout
-/// and buckets become authoritative for the cluster. No data is deleted. Fails if the node is not
-/// waiting. The command expires if the node does not start within 10 minutes.
+/// a single-node cluster, run this command on the node with the newest data, as the node's user.
+/// That node's layout and buckets become authoritative for the cluster. No data is deleted. Fails
+/// if the node is not waiting. The command expires if the node does not start within 10 minutes.
 #[derive(clap::Args)]
 pub(crate) struct ForceStartArgs {
     /// Node configuration file

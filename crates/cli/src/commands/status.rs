@@ -20,10 +20,10 @@ use crate::runtime;
 
 /// Show node states and health warnings
 ///
-/// One node collects the status of all others; choose it with --endpoint. Warnings are printed as
-/// `severity[code]: message`, and docs/reference/warnings.md lists the codes. The exit code is 0 if
-/// a node responds. With --check, it is 1 if there is a warning above severity `info`. Between the
-/// steps of a rolling restart, use --check-restart.
+/// One node collects the status of all others; select that node with --endpoint. Warnings are
+/// printed as `severity[code]: message`, and docs/reference/warnings.md lists the codes. The exit
+/// code is 0 if a node responds. With --check, the exit code is 1 if there is a warning above
+/// severity `info`. Between the steps of a rolling restart, use --check-restart.
 ///
 /// Without --endpoint, if the first node cannot reach a majority, other nodes are queried too, and
 /// the view with the most responding nodes is shown.
@@ -48,7 +48,7 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     check: bool,
 
-    /// Exit with code 1 while it is unsafe to stop a node, and show only the warnings that say why
+    /// Exit with code 1 while it is unsafe to stop a node, and show only the relevant warnings
     #[arg(long, conflicts_with_all = ["check", "nodes"])]
     check_restart: bool,
 

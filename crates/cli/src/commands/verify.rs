@@ -17,9 +17,9 @@ use crate::tree::SourceDirectory;
 
 /// Verify imported files against the stored values
 ///
-/// Takes the same directories as `quorate import`. It reads the key of each file and compares the
-/// BLAKE3 hashes of file and value. The exit code is 1 if any key is absent, differs, cannot be
-/// read, or has siblings that are not all equal to the file.
+/// Takes the same directories as `quorate import`. Reads each file's key, and compares the BLAKE3
+/// hashes of the file and the stored value. The exit code is 1 if any key is absent, differs,
+/// cannot be read, or has siblings that are not all equal to the file.
 #[derive(clap::Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]

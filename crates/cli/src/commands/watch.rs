@@ -16,8 +16,8 @@ use crate::runtime;
 ///
 /// Prints the current values, like `quorate list --values`, followed by updates. Deleted and
 /// expired keys are shown as "(absent)". Intermediate states may be skipped. The watch survives
-/// node failures and runs until interrupted. Without a key or prefix, it covers the whole bucket.
-/// It fails if there are more than 10,000 keys.
+/// node failures and runs until interrupted. Without a key or prefix, the whole bucket is watched.
+/// The watch fails if it covers more than 10,000 keys.
 ///
 /// With -o json, values use the export format. A missing key is
 /// {"absent":true,"bucket":"...","key":"..."}, and {"ready":true} follows the initial values.

@@ -70,7 +70,7 @@ pub fn is_redis_database(bucket: &str) -> bool {
     number.is_some_and(|number| number.parse::<u16>().is_ok())
 }
 
-/// The data type of a bucket's values. It never changes within one generation of the bucket.
+/// The data type of a bucket's values. Immutable within a bucket generation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -169,9 +169,9 @@ pub struct Properties {
     pub r: Option<Quorum>,
     /// The number of replicas that must accept a write.
     pub w: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that respond to a read.
+    /// The minimum number of primaries in the read quorum.
     pub pr: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that accept a write.
+    /// The minimum number of primaries in the write quorum.
     pub pw: Option<Quorum>,
     /// The number of replicas that must have synced a write to disk.
     pub dw: Option<Quorum>,
@@ -522,14 +522,15 @@ impl BucketDescription {
 pub struct BucketDocument<'a> {
     /// The bucket name.
     name: &'a str,
-    /// Whether a client created it explicitly. If not, it has the default properties, except for
-    /// the kind of a Redis database.
+    /// Whether the bucket was created explicitly. An implicitly created bucket has the default
+    /// properties, except for the kind of a Redis database.
     created: bool,
-    /// The generation: starts at 0. A drop increases it, and a creation may.
+    /// The bucket generation, starting at 0. Increases when the bucket is dropped, and may increase
+    /// when the bucket is created.
     generation: u32,
     /// The number of changes to this generation, including its first use.
     version: u64,
-    /// The data type of its values.
+    /// The data type of the bucket's values.
     #[cfg_attr(feature = "openapi", schema(value_type = BucketKind))]
     kind: &'a str,
     /// The consistency model.
@@ -544,7 +545,7 @@ pub struct BucketDocument<'a> {
     /// The regions with replicas. Absent if replicated to all regions.
     #[serde(skip_serializing_if = "Option::is_none")]
     regions: Option<&'a [String]>,
-    /// The home region, which has the write owners. Absent if the bucket has no replicas.
+    /// The home region, which hosts the write owners. Absent if the bucket has no replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     home: Option<&'a str>,
     /// The number of replicas that must respond to a read.
@@ -553,10 +554,10 @@ pub struct BucketDocument<'a> {
     /// The number of replicas that must accept a write.
     #[cfg_attr(feature = "openapi", schema(value_type = Quorum))]
     w: JsonQuorum<'a>,
-    /// The number of primaries that must be among the replicas that respond to a read.
+    /// The minimum number of primaries in the read quorum.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
     pr: JsonQuorum<'a>,
-    /// The number of primaries that must be among the replicas that accept a write.
+    /// The minimum number of primaries in the write quorum.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
     pw: JsonQuorum<'a>,
     /// The number of replicas that must have synced a write to disk.
@@ -571,7 +572,7 @@ pub struct BucketDocument<'a> {
     max_siblings: Option<u32>,
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
     sloppy: bool,
-    /// Whether conditions hold within a region, and not in the whole cluster.
+    /// Whether write conditions are enforced per region instead of cluster-wide.
     local_conditions: bool,
 }
 
@@ -685,9 +686,9 @@ pub struct BucketDescription {
     pub r: String,
     /// The number of replicas that must accept a write.
     pub w: String,
-    /// The number of primaries that must be among the replicas that respond to a read.
+    /// The minimum number of primaries in the read quorum.
     pub pr: String,
-    /// The number of primaries that must be among the replicas that accept a write.
+    /// The minimum number of primaries in the write quorum.
     pub pw: String,
     /// The number of replicas that must have synced a write to disk.
     pub dw: String,
@@ -712,7 +713,7 @@ pub struct BucketDescription {
     /// The keyspace id.
     #[cfg_attr(test, proptest(strategy = "keyspace()"))]
     pub keyspace_id: KeyspaceId,
-    /// The home region, which has the write owners. `None` if the bucket has no replicas.
+    /// The home region, which hosts the write owners. `None` if the bucket has no replicas.
     pub home: Option<String>,
     /// Whether the bucket accepts writes. If not, writes fail with "bucket not found" until a
     /// client creates it explicitly.

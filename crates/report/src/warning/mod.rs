@@ -16,7 +16,7 @@ use crate::machines::{MachineMap, group_in_order};
 pub struct Warning {
     /// The stable identifier of the condition.
     pub code: WarningCode,
-    /// How urgent the condition is.
+    /// The severity of the condition.
     pub severity: Severity,
     /// The names of the affected nodes. Empty if the condition is not specific to a node.
     pub nodes: Vec<String>,

@@ -38,11 +38,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// properties. The cluster stays online. Subsequent backups to the same location are incremental.
 ///
 /// Backups are stored in a directory or in object storage: s3://BUCKET/PATH, gs://BUCKET/PATH or
-/// azure://CONTAINER/PATH. Credentials are read from the usual variables, such as
+/// azure://CONTAINER/PATH. Credentials are read from the standard environment variables, such as
 /// AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
 ///
-/// All data is encrypted. The key is in the file backup.key beside client.toml, and the first
-/// backup creates it. Keep a copy of this file elsewhere: without it, no backup can be restored.
+/// All data is encrypted. The first backup creates the encryption key, backup.key, next to
+/// client.toml. Keep a copy of this file elsewhere: backups cannot be restored without the key.
 #[derive(Args)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -104,7 +104,8 @@ struct ListArgs {
 
 /// Delete old backups and reclaim their space immediately
 ///
-/// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
+/// A partial backup never causes the deletion of a complete backup, or of the latest copy of a
+/// bucket that the partial backup lacks.
 ///
 /// Do not prune a backup that is being restored. Automatic pruning by the nodes has a grace period
 /// of one day.

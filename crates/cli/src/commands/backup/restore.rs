@@ -55,7 +55,8 @@ pub(super) struct RestoreArgs {
     continues: bool,
 
     /// Also restore client credentials from the latest backup, keeping existing ones. Tokens
-    /// revoked after that backup become valid again. The exit code is 1 if it has no credentials
+    /// revoked after that backup become valid again. The exit code is 1 if the backup has no
+    /// credentials
     #[arg(long, overrides_with = "credentials")]
     credentials: bool,
 

@@ -11,8 +11,8 @@ use crate::options::{self, ClusterArgs, ReadArgs, TimeoutArgs, WriteArgs};
 
 /// Benchmark a cluster
 ///
-/// A closed loop (--in-flight) keeps a fixed number of requests in flight. It sends nothing while
-/// the cluster stalls, so a stall affects only those requests.
+/// A closed loop (--in-flight) keeps a fixed number of requests in flight. No new requests are sent
+/// while the cluster stalls, so a stall affects only the requests in flight.
 ///
 /// An open loop (--rate) schedules requests at random times to model independent clients. Latency
 /// is measured from the scheduled time, which avoids coordinated omission.

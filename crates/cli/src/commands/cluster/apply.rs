@@ -18,9 +18,9 @@ use crate::runtime;
 
 /// Apply the staged changes and start rebalancing
 ///
-/// A majority of the nodes of the previous layout must accept the new layout. If too many of them
-/// are dead for a majority, all nodes that are not declared dead must accept it. If another layout
-/// was applied since the plan was made, this one is rejected and nothing changes.
+/// A majority of the previous layout's nodes must accept the new layout. If too many are dead to
+/// form a majority, all nodes that are not declared dead must accept. If another layout was applied
+/// since the plan was made, the command fails and nothing changes.
 #[derive(clap::Args)]
 #[command(disable_version_flag = true)]
 pub(crate) struct ApplyArgs {
@@ -69,7 +69,7 @@ pub(super) struct AcceptedRisks {
     #[arg(long)]
     accept_full_disks: bool,
 
-    /// Remove nodes even if too few machines remain for the replicas that a keyspace has now
+    /// Remove nodes even if too few machines remain to keep a keyspace's current replica count
     #[arg(long)]
     accept_fewer_replicas: bool,
 }

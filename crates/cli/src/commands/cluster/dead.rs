@@ -25,8 +25,8 @@ use crate::runtime;
 /// Declare nodes dead to unblock a layout change
 ///
 /// A layout change waits for all affected nodes. Use this command only for permanently lost nodes.
-/// It replaces the change in progress with one that excludes them. If no change is in progress,
-/// stage the removal instead: `leave NODE --dead` or `replace OLD NEW --dead`.
+/// The change in progress is replaced with one that excludes the dead nodes. If no change is in
+/// progress, stage the removal instead: `leave NODE --dead` or `replace OLD NEW --dead`.
 #[derive(clap::Args)]
 pub(crate) struct DeclareDeadArgs {
     /// Dead nodes or machines
@@ -37,7 +37,7 @@ pub(crate) struct DeclareDeadArgs {
     #[arg(long)]
     accept_loss: bool,
 
-    /// Proceed even if too few machines remain for the replicas that a keyspace has now
+    /// Proceed even if too few machines remain to keep a keyspace's current replica count
     #[arg(long)]
     accept_fewer_replicas: bool,
 

@@ -34,8 +34,8 @@ use crate::output::Format;
 /// Manage cluster membership and topology
 ///
 /// Stage one or more changes (join, leave, replace, weight, relocate, or `quorate keyspace alter`),
-/// review them (plan), then commit (apply) or discard them (revert). No data moves until they are
-/// applied. The cluster stays online while it rebalances.
+/// review them (plan), then commit (apply) or discard them (revert). No data moves until the
+/// changes are applied. The cluster stays online while it rebalances.
 #[derive(clap::Args)]
 pub(crate) struct ClusterAdminArgs {
     #[command(subcommand)]

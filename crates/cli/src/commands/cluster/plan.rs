@@ -37,7 +37,7 @@ use crate::runtime;
 ///
 /// The plan lists each keyspace whose n, regions or home region change, with all its buckets.
 /// Warnings are printed as `severity[code]: message`. If machines have several nodes, the warnings
-/// come first, and the table has one line per machine. This command changes nothing.
+/// come first, and the table has one row per machine. This command changes nothing.
 #[derive(clap::Args)]
 pub(crate) struct PlanArgs {
     /// Show one row per node instead of per machine

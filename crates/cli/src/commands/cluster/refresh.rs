@@ -31,11 +31,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// --config must point to the client.toml in the directory created by `quorate init`. Queries all
 /// nodes and records the latest membership in members.json. If no node responds, lists the recorded
-/// membership. `apply`, `declare-dead` and `progress --follow` also update these files, so this is
-/// needed after a change made with a different client.toml.
+/// membership. `apply`, `declare-dead` and `progress --follow` also update these files, so
+/// `refresh` is needed after a change made with a different client.toml.
 ///
-/// STATE is member, enrolled (in no layout yet), removed, or draining (removed, but it still stores
-/// hints). Removed nodes are contacted only if you name them with --endpoint.
+/// STATE is member, enrolled (not yet in a layout), removed, or draining (removed, but still
+/// storing hints). Removed nodes are contacted only if you name them with --endpoint.
 #[derive(clap::Args)]
 pub(crate) struct RefreshArgs {
     #[command(flatten)]

@@ -22,8 +22,8 @@ use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 
-/// Changes that are given as arguments instead of being staged. They are needed if too many nodes
-/// are lost: staged changes are stored in the cluster, and could then be neither read nor written.
+/// Layout changes passed as arguments instead of being staged. Staged changes are stored in the
+/// cluster, so they are unavailable when too many nodes are lost.
 #[derive(Default, clap::Args)]
 pub(super) struct DirectChangeArgs {
     /// Remove a node or a machine that is permanently lost (repeatable). Staged changes are ignored

@@ -34,7 +34,7 @@ use source::{RedisSource, SourceDatabaseStats, TlsArgs};
 /// because clap does not enforce `requires = "url"` when one of them is present.
 const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_invalid"];
 
-/// The options of an import from Redis.
+/// Options for importing from Redis.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Redis and Valkey options")]
 pub(crate) struct RedisImportArgs {

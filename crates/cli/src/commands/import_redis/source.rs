@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// hidden from other users.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
-/// The files for a connection with TLS.
+/// TLS files for the source connection.
 #[derive(clap::Args)]
 pub(super) struct TlsArgs {
     /// CA certificate for rediss://, instead of the system trust store

@@ -28,21 +28,22 @@ const LEAVE_TIME: Duration = Duration::from_millis(250);
 /// Run a command while holding a lock
 ///
 /// Waits for the lock, runs the command, and releases the lock. The bucket must be linearizable.
-/// Waiters are served in arrival order. The command finds its fencing token in
+/// Waiters are served in arrival order. The fencing token is passed to the command in
 /// QUORATE_FENCING_TOKEN.
 ///
 /// The lease is renewed while the command runs. If no renewal succeeds for 70% of the lease, the
-/// command gets SIGTERM, and at 90% it gets SIGKILL. It also gets SIGKILL if this process is
-/// killed.
+/// command receives SIGTERM, followed by SIGKILL at 90%. The command also receives SIGKILL if
+/// `quorate lock` is killed.
 ///
 /// The command has its own process group, and cannot read from the terminal. SIGHUP, SIGINT,
-/// SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to all its processes. Those that remain when
-/// the command exits are killed, and the lock is released after they have exited. On Linux, this
-/// includes processes in other process groups and sessions. Processes of another user cannot be
-/// killed, so put sudo before `quorate lock`.
+/// SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to all of the command's processes. Processes
+/// that remain when the command exits are killed, and the lock is released after they have exited.
+/// On Linux, this includes processes in other process groups and sessions. Processes of another
+/// user cannot be killed, so put sudo before `quorate lock`.
 ///
-/// The exit code is that of the command, or 128 plus the signal that ended it. It is 4 if another
-/// client holds the lock until the timeout, and 5 if the lease was lost.
+/// The exit code is that of the command, or 128 plus the number of the signal that terminated it.
+/// The exit code is 4 if another client holds the lock until the timeout, and 5 if the lease was
+/// lost.
 #[derive(clap::Args)]
 pub(crate) struct LockArgs {
     /// Bucket name

@@ -17,8 +17,8 @@ struct Batch {
     /// The operations.
     #[schema(max_items = 1000)]
     ops: Vec<BatchOperation>,
-    /// Whether all operations succeed or fail together. They must be writes to keys of one group,
-    /// which may be in several buckets.
+    /// Whether all operations succeed or fail together. All operations must be writes to one key
+    /// group, which may span several buckets.
     #[schema(required = false)]
     atomic: bool,
 }

@@ -40,7 +40,7 @@ pub(super) struct SessionHeader {
 #[into_params(parameter_in = Header)]
 pub(super) struct ContextHeader {
     /// Causal context from a previous response for the same key. The write replaces or deletes
-    /// exactly the values in that response. With `none`, it replaces nothing.
+    /// exactly the values in that response. With `none`, the write replaces nothing.
     #[param(rename = "Quorate-Context", required = false)]
     context: String,
 }
@@ -49,7 +49,7 @@ pub(super) struct ContextHeader {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct ReadConditions {
-    /// `ETag` of a cached value. Returns `304` if it is still the only value.
+    /// `ETag` of a cached value. Returns `304` if the cached value is still the key's only value.
     #[param(rename = "If-None-Match", required = false)]
     if_none_match: String,
     /// Return the value only if its `ETag` matches (`*` matches any value); otherwise `412`.

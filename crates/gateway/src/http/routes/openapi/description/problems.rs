@@ -76,7 +76,7 @@ pub(super) struct ProblemDocument {
     /// True if the deadline expired; false if the quorum became unreachable before that.
     #[schema(required = false)]
     timed_out: bool,
-    /// Why a quorum was missed: timed-out, node-lost, disks-full, bucket-dropped or rejected.
+    /// Why the quorum was not met: timed-out, node-lost, disks-full, bucket-dropped or rejected.
     #[schema(required = false)]
     cause: String,
     /// The regions where replicas are missing.
@@ -100,7 +100,7 @@ pub(super) struct ProblemDocument {
     /// The size that exceeds `limit`, in bytes.
     #[schema(required = false)]
     size: u64,
-    /// The number that exceeds `limit`.
+    /// The count that exceeds `limit`.
     #[schema(required = false)]
     count: u64,
     /// Zero-based index of the invalid batch operation.

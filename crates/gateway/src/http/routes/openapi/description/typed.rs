@@ -127,11 +127,11 @@ enum TypedOperation {
 struct CounterOperation {
     /// The number to add.
     increment: i64,
-    /// Lower bound. If the result would be below it, the request fails with `412` and is not
-    /// applied.
+    /// Lower bound. If the result would be below this bound, the request fails with `412` and is
+    /// not applied.
     #[schema(required = false)]
     min: i64,
-    /// Upper bound, enforced in the same way. The two bounds are mutually exclusive.
+    /// Upper bound, enforced like `min`. The two bounds are mutually exclusive.
     #[schema(required = false)]
     max: i64,
     /// Operation id for deduplicating retries, such as a UUIDv7.
@@ -152,7 +152,8 @@ struct SetOperation {
     /// The elements to remove.
     #[schema(required = false)]
     remove: Vec<String>,
-    /// Causal context from a previous response. Only elements observed in it are removed.
+    /// Causal context from a previous response. Only elements observed in that response are
+    /// removed.
     #[schema(required = false)]
     context: String,
 }
@@ -172,7 +173,7 @@ struct MapOperation {
     /// The names of the fields to remove.
     #[schema(required = false)]
     remove: Vec<String>,
-    /// Causal context from a previous response. Only data observed in it is removed.
+    /// Causal context from a previous response. Only data observed in that response is removed.
     #[schema(required = false)]
     context: String,
     /// Operation id for deduplicating retried increments, such as a UUIDv7.
