@@ -52,7 +52,7 @@ impl Eq for ThrottledClients {}
 impl ThrottledClients {
     /// Records that a client was rejected or delayed. `client` is a credential name or an address,
     /// and `limit` names the resource, such as "connections".
-    pub fn report(&self, client: &str, limit: &'static str) {
+    pub fn record_limit_hit(&self, client: &str, limit: &'static str) {
         let now = Instant::now();
         let class = (client.parse::<IpAddr>().is_ok(), limit);
         let mut table = self.lock_table(now);
@@ -121,10 +121,10 @@ mod tests {
     fn offenders_are_ranked_bounded_and_forgotten() {
         let throttled_clients = ThrottledClients::default();
         for host in (0..=255).cycle().take(1_000) {
-            throttled_clients.report(&format!("10.0.0.{host}"), "connections");
+            throttled_clients.record_limit_hit(&format!("10.0.0.{host}"), "connections");
         }
         for client in (0..1_000).chain([7]) {
-            throttled_clients.report(&client.to_string(), "connections");
+            throttled_clients.record_limit_hit(&client.to_string(), "connections");
         }
         let recent = throttled_clients.recent();
         assert_eq!((&*recent[0].client, recent[0].count), ("7", 2));

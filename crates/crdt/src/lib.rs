@@ -251,12 +251,12 @@ pub fn may_strip_without_confirmation(record: &Record) -> bool {
 /// kind does not [confirm expiry](KindProperties::confirms_expiry), or if stripping saves fewer
 /// than `saved_min` bytes.
 #[must_use]
-pub fn without_confirmed_data(
+pub fn strip_confirmed_expired_data(
     record: &Record,
     expired: &DotSet,
     saved_min: usize,
 ) -> Option<Record> {
-    record_format(record).without_confirmed_data(record, expired, saved_min)
+    record_format(record).strip_confirmed_expired_data(record, expired, saved_min)
 }
 
 /// Whether the data of a value in this record was deleted, because the value had expired.

@@ -15,8 +15,8 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(1_500);
 /// before the next probe.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Number of members that are asked to probe a member that did not respond. With three helpers and
-/// 5 % message loss, fewer than one in a thousand probes of a healthy member fail.
+/// Number of helpers that probe an unresponsive member indirectly. With three helpers and 5 %
+/// message loss, fewer than one in a thousand probes of a healthy member fail.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
 /// How often a member sends its pending updates to a few others. Without updates, it sends nothing.

@@ -170,8 +170,8 @@ pub enum Event {
     /// This node temporarily stopped proposing for a linearizable vnode, because a broken link may
     /// have caused dueling proposers.
     ProposerBackedOff,
-    /// This node asked the owner of a linearizable vnode to finish a log that no proposer is
-    /// working on.
+    /// This node requested that a linearizable vnode's owner complete a stalled log, which has no
+    /// active proposer.
     StalledLogResumed,
     /// Replicas returned different values for one read.
     DigestMismatch,

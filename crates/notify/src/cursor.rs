@@ -45,7 +45,7 @@ pub struct Cursor {
     /// The total length of the keys in `shown`. A slow client retains them after the watcher has
     /// forgotten them.
     name_bytes: usize,
-    /// Deleted keys that the watcher evicted before the client was told of their deletion.
+    /// Deleted keys that the watcher evicted before the client was notified of their deletion.
     gone: Vec<Arc<str>>,
     /// The value of [`Watcher::forgotten`] when `gone` was last filled.
     forgotten: u64,

@@ -280,7 +280,7 @@ pub enum ReplicaReply {
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         removed: Bytes,
     },
-    /// The receiver of a merge was asked to forward it, and cannot reach these replicas.
+    /// The relay could not forward a merge request to these replicas, because they are unreachable.
     NotForwarded(
         #[cfg_attr(test, proptest(strategy = "few_of(node())"))]
         #[serde(with = "crate::ids::node_numbers")]

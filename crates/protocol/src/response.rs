@@ -518,7 +518,7 @@ impl Rejection {
 
     /// Whether the same request may succeed at another node. This is false for
     /// [`SessionNotSatisfied`](Rejection::SessionNotSatisfied), because the coordinator has already
-    /// asked all reachable replicas. That request may succeed later.
+    /// queried all reachable replicas. That request may succeed later.
     #[must_use]
     pub fn may_succeed_elsewhere(&self) -> bool {
         matches!(

@@ -251,7 +251,8 @@ impl Network {
         links.extend(self.pairs(one, other).map(|pair| (pair, link)));
     }
 
-    /// Makes new clients share the links of this node, whichever node they contact first.
+    /// Places new clients at the network location of node `beside`, so that their traffic has that
+    /// node's link conditions. By default, a client is located at the first node it contacts.
     pub fn place_clients(&self, beside: u16) {
         let place = &self.shared.place_of_clients;
         place.store(beside, Ordering::Relaxed);

@@ -200,7 +200,7 @@ async fn a_read_tries_the_third_node_after_the_second_is_lost() -> Result<(), Er
         cluster.pause(2);
         let read = client.bucket("b").get(key.to_string()).r(1);
         let read = tokio::spawn(read.timeout(Duration::from_secs(10)).into_future());
-        // By now the first node is silent, and the client has also asked the second.
+        // By now the first node is silent, and the client has also contacted the second.
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.stop(2);
         read.await.expect("no read panics")

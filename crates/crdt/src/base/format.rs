@@ -36,7 +36,7 @@ pub(crate) trait Format {
 
     /// Strips the data from the items whose expiry the other replicas have confirmed. Returns
     /// `None` if that saves too few bytes.
-    fn without_confirmed_data(
+    fn strip_confirmed_expired_data(
         &self,
         _record: &Record,
         _expired: &DotSet,

@@ -24,7 +24,7 @@ pub struct KindProperties {
     /// Whether a write may set any expiry time, even one beyond the maximum TTL.
     pub allows_any_expiry: bool,
     /// Whether replicas must confirm that a value has expired before one of them deletes its data.
-    /// See `without_confirmed_data`.
+    /// See `strip_confirmed_expired_data`.
     pub confirms_expiry: bool,
     /// Whether clients of this kind often rely on key eviction, as in a cache. If so, a node warns
     /// when many keys have no TTL.

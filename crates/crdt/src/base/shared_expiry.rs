@@ -24,7 +24,7 @@ impl<'a> SharedExpiry<'a> {
         SharedExpiry { name, stored }
     }
 
-    fn greatest(&self) -> Option<&'a Sibling> {
+    fn winning_sibling(&self) -> Option<&'a Sibling> {
         self.stored
             .iter()
             .copied()
@@ -33,7 +33,7 @@ impl<'a> SharedExpiry<'a> {
 
     /// Returns the effective expiry time. `None` if none is stored.
     pub(crate) fn current(&self) -> Option<ExpiryTime> {
-        self.greatest().map(|sibling| sibling.expiry.time())
+        self.winning_sibling().map(|sibling| sibling.expiry.time())
     }
 
     /// Returns a sibling that stores the expiry time `new`. A primary updates the existing sibling.
@@ -45,9 +45,9 @@ impl<'a> SharedExpiry<'a> {
         inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Sibling {
-        let greatest = self.greatest();
-        let since_ms = greatest.map_or(inputs.now_ms, |sibling| sibling.expiry.since_ms());
-        let updated = if inputs.is_fallback { None } else { greatest };
+        let winner = self.winning_sibling();
+        let since_ms = winner.map_or(inputs.now_ms, |sibling| sibling.expiry.since_ms());
+        let updated = if inputs.is_fallback { None } else { winner };
         Sibling {
             range: updated.map_or_else(next_dot, |sibling| sibling.range),
             payload: Bytes::new(),

@@ -71,7 +71,9 @@ impl<'a> IdChunk<'a> {
         })
     }
 
-    /// Returns the dot that identifies the chunk's total, given the chunk's own dot.
+    /// Returns the id of the counter total to which this chunk belongs: the dot of the total's
+    /// first increment. The chunk stores only that dot's counter, so the actor comes from `dot`,
+    /// the dot of the item that holds the chunk.
     pub(crate) fn total(&self, dot: Dot) -> Dot {
         Dot {
             counter: self.began,

@@ -193,7 +193,12 @@ impl Format for Redis {
         item::string_header_bytes(payload)
     }
 
-    fn without_confirmed_data(&self, record: &Record, dots: &DotSet, min: usize) -> Option<Record> {
+    fn strip_confirmed_expired_data(
+        &self,
+        record: &Record,
+        dots: &DotSet,
+        min: usize,
+    ) -> Option<Record> {
         no_data::without_data(record, dots, min)
     }
 

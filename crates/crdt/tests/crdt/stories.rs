@@ -237,7 +237,7 @@ fn a_set_keeps_a_concurrent_add_of_a_removed_element() {
         [set(&["milk"]), set(&["milk"])]
     );
 
-    // C has heard of nothing. It is asked to remove what the client has seen at A.
+    // C has received no updates. The client requests that C remove what the client observed at A.
     let context = Some(a.shown());
     let gone = write(
         &mut c,

@@ -130,8 +130,8 @@ fn equal_sets_differ_in_order() {
     assert_eq!(ours(1, 0), ours(37, 11));
 }
 
-/// If the context of a removal is ahead of a replica, every replica that was asked keeps the dots
-/// of the removal forever.
+/// If the context of a removal is ahead of a replica, every replica that received the removal keeps
+/// the dots of the removal forever.
 #[test]
 fn a_removal_ahead_of_a_replica_is_kept_forever() {
     let mut set: Orswot<&str, u8> = Orswot::new();

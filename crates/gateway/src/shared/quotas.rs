@@ -91,8 +91,10 @@ impl Quotas {
 
     /// Charges one request. Rejects it if the credential has used up a token bucket.
     pub(crate) fn admit(&self, credential: &str) -> Result<(), QuotaExceeded> {
-        self.try_admit(credential, 0)
-            .inspect_err(|exceeded| self.throttled_clients.report(credential, exceeded.setting))
+        self.try_admit(credential, 0).inspect_err(|exceeded| {
+            self.throttled_clients
+                .record_limit_hit(credential, exceeded.setting)
+        })
     }
 
     /// Charges one request of `size` bytes.
@@ -130,7 +132,7 @@ impl Quotas {
         if self.requests.0.is_some() && balance.requests < 0.0 {
             let wait = self.requests.wait(balance.requests).unwrap_or_default();
             let setting = "http_requests_per_second_max";
-            self.throttled_clients.report(credential, setting);
+            self.throttled_clients.record_limit_hit(credential, setting);
             return Err(QuotaExceeded { setting, wait });
         }
         balance.requests -= count as f64;

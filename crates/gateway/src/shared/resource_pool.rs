@@ -238,7 +238,7 @@ impl ResourcePool {
 
     fn report(&self, client: &str) {
         if let Some((throttled_clients, resource)) = &self.throttled_clients {
-            throttled_clients.report(client, resource);
+            throttled_clients.record_limit_hit(client, resource);
         }
     }
 

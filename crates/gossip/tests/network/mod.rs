@@ -309,7 +309,7 @@ impl Network {
         }
     }
 
-    /// The nodes that this member asked for layouts.
+    /// The nodes from which this member requested layouts.
     pub fn asked(&self, node: u64) -> &BTreeSet<NodeId> {
         &self.hosts[&NodeId(node)].asked
     }

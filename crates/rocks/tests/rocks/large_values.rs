@@ -282,7 +282,7 @@ fn a_nearly_full_disk_gets_space_back_without_further_writes() {
         batch.delete(Family::Records, key(number, "files"));
         commit(&mut rocks, batch);
     }
-    // A call does nothing while an earlier flush is under way. Nodes call it every second.
+    // A call does nothing while an earlier flush is in progress. Nodes call it every second.
     let is_free = || {
         rocks.free_space(NEARLY_FULL);
         data_bytes(dir.path()) < all / 10

@@ -77,7 +77,7 @@ impl ColdReadFault {
     /// Prepares a node's disk for an input.
     fn begin_cold_reads(&mut self, world: &mut World, i: usize, input: &Input) {
         let disk = &world.cluster.hosts[i].disk;
-        disk.make_slow();
+        disk.simulate_cold_reads();
         // New work, which begins with a request or a timer, must prefetch all its rows.
         let is_new_work = matches!(
             input,

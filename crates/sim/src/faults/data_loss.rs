@@ -34,7 +34,7 @@ impl DiskReplacer {
         let is_allowed = is_fixed || world.profile.mixed;
         if !is_allowed
             || world.cluster.running_epoch(victim).is_none()
-            || !may_lose_data(world, victim)
+            || !can_inject_data_loss(world, victim)
         {
             return false;
         }
@@ -96,7 +96,10 @@ impl DiskReplacer {
                     .highest_known_commit(NodeId(victim as u64))
                     > old_commits
             });
-        if world.now < copied_at + COPY_US_MIN || !is_detectable || !may_lose_data(world, victim) {
+        if world.now < copied_at + COPY_US_MIN
+            || !is_detectable
+            || !can_inject_data_loss(world, victim)
+        {
             self.copies.insert(victim, (copied_at, copy));
             return false;
         }
@@ -253,10 +256,10 @@ fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) 
     }
 }
 
-/// Whether a node may lose data now. All other nodes must be running and have all their data. Also,
-/// one replica of each key must never lose data, because after a tombstone is garbage-collected,
-/// only such a replica knows that the value was removed.
-pub(crate) fn may_lose_data(world: &mut World, victim: usize) -> bool {
+/// Whether the simulator can inject data loss on `victim` now. All other nodes must be running and
+/// have all their data. Also, one replica of each key must never lose data, because after a
+/// tombstone is garbage-collected, only such a replica knows that the value was removed.
+pub(crate) fn can_inject_data_loss(world: &mut World, victim: usize) -> bool {
     let lost = world
         .fault_log
         .lost_disks
@@ -303,7 +306,7 @@ pub(crate) fn corrupt_startup_row(
     prefix: &[u8],
 ) -> bool {
     world.cluster.running_epoch(victim).is_some()
-        && may_lose_data(world, victim)
+        && can_inject_data_loss(world, victim)
         && crash_and_corrupt(world, victim, family, prefix)
 }
 

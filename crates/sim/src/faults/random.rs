@@ -7,8 +7,8 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::data_loss::{
-    Corruptor, DiskReplacer, corrupt_merkle_leaf, corrupt_startup_row, lose_merkle_leaf,
-    may_lose_data,
+    Corruptor, DiskReplacer, can_inject_data_loss, corrupt_merkle_leaf, corrupt_startup_row,
+    lose_merkle_leaf,
 };
 use super::{JUMPS_MS, pick_random_region};
 use crate::fault_model::{FAULT_US_MAX, FaultKind, REGION_PAUSE_US_MAX};
@@ -208,7 +208,9 @@ impl RandomFaults {
                 }
             }
             FaultKind::LoseUnsyncedData => {
-                if world.cluster.running_epoch(victim).is_some() && may_lose_data(world, victim) {
+                if world.cluster.running_epoch(victim).is_some()
+                    && can_inject_data_loss(world, victim)
+                {
                     world.crash(victim, true);
                     world.cluster.hosts[victim].loss = Some(DataLossCause::Unsynced);
                     world.fault_log.record_loss(world.now, victim);

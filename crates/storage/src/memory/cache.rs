@@ -165,7 +165,7 @@ impl Cache {
 impl MemoryDisk {
     /// Simulates a slow disk from now on: [`Storage::is_slow`](crate::Storage::is_slow) returns
     /// true, and rows are *cold* until they are prefetched, read or written.
-    pub fn make_slow(&self) {
+    pub fn simulate_cold_reads(&self) {
         self.state.borrow_mut().cache.get_or_insert_default();
     }
 

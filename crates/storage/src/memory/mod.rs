@@ -105,7 +105,7 @@ struct State {
     /// The keys of the deleted entries of each family. See [`MemoryDisk::keep_delete_markers`].
     markers: Option<[BTreeSet<Bytes>; Family::ALL.len()]>,
     failing: std::cell::Cell<ReadFaults>,
-    /// The cache model, if the disk is slow. See [`MemoryDisk::make_slow`].
+    /// The cache model, if the disk is slow. See [`MemoryDisk::simulate_cold_reads`].
     cache: Option<RefCell<Cache>>,
     /// A function that changes each batch before its commit. See [`MemoryDisk::mutate_commits`].
     mutation: Option<fn(&mut Batch)>,

@@ -298,8 +298,8 @@ fn a_dialled_node_connects_while_strangers_occupy_all_places() {
         let dialled = one.dial(two.local_addr(), ExpectedPeer::Node(2)).await;
         let _dialled = dialled.unwrap();
         let _stalled = stall(&raw, one.local_addr()).await.unwrap();
-        // The node gets a place at once, although the stranger's handshake is too young to be ended
-        // for any other peer.
+        // The node gets a slot immediately, although the unauthenticated peer's handshake is too
+        // recent to be evicted for any other peer.
         let connection = two
             .dial(one.local_addr(), ExpectedPeer::Node(1))
             .await

@@ -25,7 +25,8 @@ pub(super) const DATABASES: u16 = 16;
 /// Section names beyond this number are ignored. Redis has fewer sections.
 const NAMES_MAX: usize = 32;
 
-/// The maximum number of keys that one `INFO` lists per database.
+/// The page size of the listing that counts keys (see [`KeyCounts`]). Each `INFO` fetches at most
+/// one page per database.
 const PAGE_KEYS: u32 = 5_000;
 /// The timeout for listing one page. Some clients wait for `INFO` before they send any other
 /// command.

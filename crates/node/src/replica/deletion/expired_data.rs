@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
-use quorate_crdt::without_confirmed_data;
+use quorate_crdt::strip_confirmed_expired_data;
 use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget};
 
@@ -80,7 +80,9 @@ impl<W> Replica<W> {
                 let dots = expired(&record, self.wall_clock.expired_up_to_ms);
                 let bytes = payload_bytes(&record, &dots);
                 waiting.bytes += bytes;
-                if bytes > 0 && without_confirmed_data(&record, &dots, DATA_BYTES_MIN).is_some() {
+                if bytes > 0
+                    && strip_confirmed_expired_data(&record, &dots, DATA_BYTES_MIN).is_some()
+                {
                     let entry = KeyTombstones {
                         bucket,
                         key: row.slice_ref(key),
@@ -112,7 +114,7 @@ impl<W> Replica<W> {
         if !confirmed.covers(&dots) || self.is_corrupt(vnode, *bucket, key).ok()? {
             return None;
         }
-        let smaller = without_confirmed_data(&record, &dots, DATA_BYTES_MIN)?;
+        let smaller = strip_confirmed_expired_data(&record, &dots, DATA_BYTES_MIN)?;
         let before = RecordIndexInfo::from_record(&record);
         let mut batch = Batch::new();
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);

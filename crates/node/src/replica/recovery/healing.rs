@@ -231,8 +231,10 @@ impl<W> Replica<W> {
         Ok(known)
     }
 
-    /// Replies to a read with `known_dots`. If the record lacks some of those values, the reply
-    /// also lists the ones that this replica used to have.
+    /// Builds the reply to a read request that carries `known_dots`. If the record in `bytes` has
+    /// neither a value nor a tombstone for some of these dots, the reply is
+    /// [`ReplicaReply::Incomplete`], which lists the missing dots that this replica has seen or has
+    /// confirmed as removed.
     pub(crate) fn reply_with_removed(&mut self, read: &ReadRequest, bytes: Bytes) -> ReplicaReply {
         let Ok(mut missing) = DotSet::decode(&read.known_dots) else {
             let reason = "cannot decode the dot set in a read request".to_owned();

@@ -191,7 +191,7 @@ impl Cluster {
     /// Makes all disks slow, and all their rows cold.
     pub(crate) fn make_cold(&self) {
         for disk in &self.disks {
-            disk.make_slow();
+            disk.simulate_cold_reads();
             disk.evict();
         }
     }

@@ -91,7 +91,9 @@ impl Driver {
             && !reads_credentials()
             && !access.client_has_privilege(name, Credential::is_exempt_from_rates)
         {
-            self.config.throttled_clients.report(name, exceeded.setting);
+            self.config
+                .throttled_clients
+                .record_limit_hit(name, exceeded.setting);
             return Err(Rejection::Overloaded);
         }
         // Long polls are exempt because they have their own limits. Administrative requests must
@@ -124,7 +126,7 @@ impl Driver {
         if let Some(name) = flow.and_then(|flow| self.config.access.credential_name(flow)) {
             self.config
                 .throttled_clients
-                .report(&name, "response memory");
+                .record_limit_hit(&name, "response memory");
         }
         self.config.throttled_clients.recent()
     }

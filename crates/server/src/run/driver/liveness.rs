@@ -129,7 +129,7 @@ impl Driver {
 
     /// Tracks the connection to a node until it responds to `message`, or until it receives the
     /// message if no response is expected.
-    pub(super) fn await_response(&mut self, node: NodeId, message: &Message) {
+    pub(super) fn track_pending_response(&mut self, node: NodeId, message: &Message) {
         let (Message::Request(request, header, _) | Message::Replica(request, header, _)) = message
         else {
             return;

@@ -71,7 +71,7 @@ impl Driver {
             (Responder::Frontend { response_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, response_to);
                 let message = Message::Request(id, header, Request::Notify(request));
-                self.await_response(node, &message);
+                self.track_pending_response(node, &message);
                 if let Err(rejection) = self.send_frame(connection, message.encode()) {
                     self.relayed
                         .take_response(Message::Response(id, Response::Rejected(rejection)));
@@ -93,7 +93,7 @@ impl Driver {
         if is_exhausted && let Some(payer) = payer {
             self.config
                 .throttled_clients
-                .report(payer, "notification backlogs");
+                .record_limit_hit(payer, "notification backlogs");
         }
     }
 

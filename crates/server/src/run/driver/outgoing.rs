@@ -41,9 +41,10 @@ impl Driver {
                         self.slow_log.add(&self.config.name, &self.peers, &slow);
                     }
                     Output::Changed(bucket, key) => self.on_changed(&bucket, key),
-                    Output::LimitReached(client, limit) => {
-                        self.config.throttled_clients.report(&client, limit)
-                    }
+                    Output::LimitReached(client, limit) => self
+                        .config
+                        .throttled_clients
+                        .record_limit_hit(&client, limit),
                     // Only the tracer needs `LocalReplica`, and the driver does not enable
                     // `Overwrite`.
                     Output::LocalReplica(_) | Output::Overwrite(_) => {}
@@ -123,7 +124,7 @@ impl Driver {
         {
             return;
         }
-        self.await_response(node, &message);
+        self.track_pending_response(node, &message);
         let sent = match background_priority(&message) {
             None => self.send_frame(id, message.encode()),
             Some(priority) => self.send_background(id, message.encode(), priority),

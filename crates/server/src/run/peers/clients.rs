@@ -320,7 +320,7 @@ impl Budget for ConnectionMemory {
     fn report_too_slow(&self) -> &'static str {
         self.limits
             .throttled_clients
-            .report(&self.name, "transfer time");
+            .record_limit_hit(&self.name, "transfer time");
         "transfer rate below http_bytes_per_second_min"
     }
 }

@@ -174,8 +174,8 @@ impl DiskFaults {
         self.race.as_ref().map(|race| race.base.version() + 1)
     }
 
-    /// Whether this node may lose its data now.
-    pub(super) fn may_lose_data(&self, world: &World, i: usize) -> bool {
+    /// Whether the simulator can inject data loss on node `i` now.
+    pub(super) fn can_inject_data_loss(&self, world: &World, i: usize) -> bool {
         let node = world.cluster.hosts[i].node.as_ref();
         let may_be_any = matches!(self.mode, Mode::Intact | Mode::Wiped);
         self.recovering.is_none()
@@ -263,7 +263,7 @@ impl DiskFaults {
 
     fn continue_race(&mut self, world: &mut World, mut race: LayoutRace) {
         race.stage = match race.stage {
-            Stage::FirstVote if self.may_lose_data(world, race.voter) => {
+            Stage::FirstVote if self.can_inject_data_loss(world, race.voter) => {
                 self.replace(world, race.voter, 0);
                 race.split(world, true);
                 Stage::Restart
@@ -311,7 +311,7 @@ impl DiskFaults {
         let victim = members.choose_weighted(&mut self.rng, weight);
         let victim = *victim.expect("a layout has nodes");
         let lacks_copy = self.mode == Mode::Restored && !self.copies.contains_key(&victim);
-        if lacks_copy || !self.may_lose_data(world, victim) {
+        if lacks_copy || !self.can_inject_data_loss(world, victim) {
             self.loss_at = world.now + self.rng.random_range(0..10 * POLL_US);
             return;
         }
@@ -334,7 +334,8 @@ impl DiskFaults {
     pub(super) fn begin_race(&mut self, world: &mut World, newest: &Layout) -> bool {
         let members = layout_members(newest);
         let voter = *members.choose(&mut self.rng).expect("a layout has nodes");
-        if self.mode == Mode::Wiped && members.len() >= 3 && self.may_lose_data(world, voter) {
+        if self.mode == Mode::Wiped && members.len() >= 3 && self.can_inject_data_loss(world, voter)
+        {
             self.race = Some(LayoutRace::begin(world, newest, voter));
         }
         self.race.is_some()

@@ -277,7 +277,7 @@ impl Planner {
             && keyspaces
                 .iter()
                 .all(|keyspace| newest.losses(keyspace, &apply.dead).is_none())
-            && disks.may_lose_data(world, lost.id.0 as usize);
+            && disks.can_inject_data_loss(world, lost.id.0 as usize);
         if !is_safe {
             return None;
         }

@@ -169,8 +169,9 @@ impl CrdtWorkload {
         }
     }
 
-    /// Sends an operator's bucket creation, and retries until it succeeds. Operators are numbered
-    /// after the clients, in the order of [`CrdtMix::kinds`].
+    /// Requests the creation of one CRDT bucket and schedules a retry, unless the bucket exists.
+    /// Each kind in [`CrdtMix::kinds`] has a simulated operator that creates its bucket. `operator`
+    /// is the number of clients plus the index of that kind.
     fn create_bucket(&mut self, world: &mut World, operator: usize) {
         let kind = self.mix.kinds[operator - self.clients.len()];
         if !self.created.contains(&kind) {

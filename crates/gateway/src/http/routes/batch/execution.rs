@@ -1,15 +1,18 @@
 //! Runs the operations of a batch concurrently, and returns their results in order.
 //!
-//! Operations begin in order, in a sliding window. A slow operation takes one slot in the window,
-//! and the results of later ones wait for it in a reorder buffer.
+//! Operations start in request order, and a sliding window limits their concurrency. A slow
+//! operation occupies only one slot: later operations continue, and their results wait in a reorder
+//! buffer.
 //!
-//! The size of a result is unknown until it arrives, so the window for operations that return
-//! values is the client's memory headroom divided by a decaying maximum of the result sizes. If the
-//! result of a get still does not fit, the batch drops it and retries the get later. The backend
-//! rejects reads whose values do not fit into its own memory, so a rejected get is retried once.
+//! Memory also limits the window. The client's *headroom* is the memory that it can reserve while
+//! keeping half of its limit free. Result sizes are unknown in advance, so the batch estimates them
+//! with a decaying maximum. For operations that return values, the window size is the headroom
+//! divided by this estimate. If a get's result exceeds the headroom anyway, the batch discards the
+//! result and retries the get later. A get that the backend rejects is retried once, because the
+//! backend also rejects reads when its own memory is exhausted.
 //!
-//! *Invariant:* read-ahead uses only the headroom. The remaining memory is kept free for the result
-//! that the client reads next, and for its other requests.
+//! *Invariant:* results that are fetched ahead of the client use only the headroom. The remaining
+//! memory is kept free for the next result in order, and for the client's other requests.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
