@@ -12,15 +12,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{Header, ListRequest, Listing, Request, Response};
+use quorate_redis::{DATABASES, REDIS_VERSION};
 
 use crate::redis::stats::{Outcome, RedisStats};
 use crate::shared::access::RestrictedBackend;
-
-/// The Redis version to report. Clients use it to decide which features are available.
-pub(super) const REDIS_VERSION: &str = "7.2.0";
-
-/// The number of databases, each of which is a bucket.
-pub(super) const DATABASES: u16 = 16;
 
 /// Section names beyond this number are ignored. Redis has fewer sections.
 const NAMES_MAX: usize = 32;
