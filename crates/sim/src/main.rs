@@ -66,7 +66,8 @@ struct SimArgs {
         long,
         value_name = "FILTER",
         env = "QUORATE_LOG",
-        default_value = "off"
+        default_value = "off",
+        value_parser = parse_log_filter
     )]
     log: Targets,
 }
@@ -128,6 +129,22 @@ fn parse_hours(text: &str) -> Result<Duration, String> {
         .parse()
         .map_err(|_| "expected a number of hours, such as 2 or 0.5".to_owned())?;
     Duration::try_from_secs_f64(hours * 3600.0).map_err(|error| error.to_string())
+}
+
+/// Parses a log filter. The `Targets` parser alone would accept a misspelled level as a target
+/// name, which silences the logs.
+fn parse_log_filter(text: &str) -> Result<Targets, String> {
+    for directive in text.split(',') {
+        let level = directive
+            .split_once('=')
+            .map_or(directive, |(_, level)| level);
+        if level.parse::<LevelFilter>().is_err() {
+            return Err(format!(
+                "unknown log level '{level}': expected off, error, warn, info, debug or trace"
+            ));
+        }
+    }
+    text.parse::<Targets>().map_err(|error| error.to_string())
 }
 
 /// A seed that failed.
@@ -405,5 +422,13 @@ mod tests {
         assert_eq!(parse_hours("0.5"), Ok(Duration::from_secs(1800)));
         assert!(parse_hours("-1").is_err());
         assert!(parse_hours("soon").is_err());
+    }
+
+    #[test]
+    fn misspelled_log_levels_are_rejected() {
+        assert!(parse_log_filter("off").is_ok());
+        assert!(parse_log_filter("info,quorate_node=debug").is_ok());
+        assert!(parse_log_filter("verbose").is_err());
+        assert!(parse_log_filter("info,quorate_node=verbose").is_err());
     }
 }
