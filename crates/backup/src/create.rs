@@ -399,7 +399,6 @@ impl RunBuilder<'_> {
                 properties,
                 generation: bucket.generation,
                 keys: 0,
-                is_stale: false,
                 home: bucket.home.clone(),
                 defaults,
             });

@@ -70,10 +70,8 @@ pub struct Manifest {
     pub missing: Vec<String>,
     /// The [series id](crate::series). A cluster must store this id to create the next backup, so a
     /// cluster that has lost its data cannot continue the series.
-    #[serde(default)]
     pub(crate) series: Option<String>,
-    /// The number of machines per region. Empty in backups written by earlier Quorate versions.
-    #[serde(default)]
+    /// The number of machines per region.
     pub(crate) machines: BTreeMap<String, usize>,
 }
 
@@ -89,16 +87,10 @@ pub struct BucketManifest {
     pub(crate) generation: u32,
     /// The number of keys in the bucket.
     pub keys: u64,
-    /// Whether the keys were copied from the previous backup. Always false now, but earlier
-    /// versions require this field.
-    pub(crate) is_stale: bool,
-    /// The home region of the bucket's keyspace. `None` in backups written by earlier Quorate
-    /// versions.
-    #[serde(default)]
+    /// The home region of the bucket's keyspace. `None` if the bucket had no replicas.
     pub(crate) home: Option<String>,
     /// The cluster's default properties, for a bucket that had none of its own. A restore does not
     /// apply these defaults, but reports differences from them.
-    #[serde(default)]
     pub(crate) defaults: Vec<(String, String)>,
 }
 
