@@ -93,7 +93,7 @@ async fn clients_use_the_nearest_region_or_their_own_and_return_to_it() {
 
 #[test]
 #[ignore = "slow"]
-fn a_gateway_reports_its_moves_or_stays_in_its_region() {
+fn a_gateway_reports_region_failover_or_stays_in_its_region() {
     let mut cluster = Cluster::init_as(2, 0, &["--regions", "eu,us"]);
     cluster.start_all();
     let start = |name: &str, setting: &str| {

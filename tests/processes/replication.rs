@@ -152,7 +152,7 @@ fn three_copies_become_five_and_then_three_under_load() {
 
 #[test]
 #[ignore = "slow"]
-fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_purges_them() {
+fn only_selected_keyspaces_move_to_a_new_region_and_the_old_region_purges_them() {
     let mut cluster = init(3, 3);
     let files = US.map(|node| cluster.enroll_as(node, &["--region", "us"]));
     let redis = listen_for_redis(&cluster, 6);

@@ -30,7 +30,7 @@ fn count(address: &str, rounds: &AtomicUsize, stop: &AtomicBool) -> Vec<(usize, 
 
 #[test]
 #[ignore = "slow"]
-fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
+fn increments_succeed_with_unique_results_during_restarts_and_a_join() {
     let mut cluster = Cluster::init_with_capacity(3, 1);
     let [at_node, at_gateway] = [free_address(), free_address()];
     cluster.start_all_with(|number, server| {

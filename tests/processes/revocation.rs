@@ -50,7 +50,7 @@ pub(crate) fn assert_removed(cluster: &Cluster, node: u16) {
 
 #[test]
 #[ignore = "slow"]
-fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
+fn a_removed_node_is_rejected_until_it_is_enrolled_again() {
     let mut cluster = start(4);
     run(&cluster, 0, "cluster leave node-4");
     complete(&cluster);
@@ -181,7 +181,7 @@ fn the_ca_key_replaces_a_revoked_cli_without_a_quorum() {
 }
 
 #[test]
-fn a_revocation_ends_watches_and_survives_an_overwritten_table() {
+fn a_revocation_ends_watches_and_survives_an_overwritten_access_table() {
     let mut cluster = start(1);
     let shop = TokenClient::new(&cluster, 1, &create_token(&cluster, "shop"));
     assert!(wait_until(BOUND, || shop.put("b/keys/k") == Ok(204)));

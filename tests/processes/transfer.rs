@@ -373,7 +373,7 @@ fn a_bucket_with_groups_is_listed_exported_and_imported() {
 /// Only the first node has the put, and it is down while the others create the bucket.
 #[test]
 #[ignore = "slow"]
-fn a_put_that_a_creation_has_missed_is_named_and_exported() {
+fn a_put_hidden_by_bucket_creation_is_reported_and_can_be_exported() {
     const NAME: &str = "quorate.superseded.0.b";
     let mut cluster = Cluster::start(3);
     cluster.kill_nodes(&[2, 3]);

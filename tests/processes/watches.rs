@@ -239,7 +239,7 @@ fn a_watch_ends_with_503_if_its_node_is_cut_off() {
 
 #[test]
 #[ignore = "slow"]
-fn a_watch_reports_no_absence_while_all_primaries_are_away() {
+fn a_watch_does_not_report_keys_as_absent_while_all_primaries_are_down() {
     let mut cluster = Cluster::start(5);
     let (runtime, client) = connect(cluster.client_config());
     let bucket = client.bucket("b");

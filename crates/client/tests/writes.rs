@@ -168,7 +168,7 @@ async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
 async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
     let value = TypedValue::Set(["a".to_owned()].into());
     let (node, bucket) = MockNode::bucket(found(BucketKind::Set, &value));
-    // The node responds only to a repeated request.
+    // The mock node responds only after it has recorded an earlier request.
     node.asked.lock().unwrap().push(Request::Describe);
     let shown = bucket
         .get_crdt("k")
@@ -236,7 +236,7 @@ async fn a_batch_can_have_writes_to_several_buckets() -> Result<(), Error> {
         KeyResponse::Absent,
     ];
     let (node, orders) = MockNode::bucket(Response::Keys(keys));
-    // The node responds only to a repeated request.
+    // The mock node responds only after it has recorded an earlier request.
     node.asked.lock().unwrap().push(Request::Describe);
     let stock = Client::in_process(node.clone()).bucket("stock");
     let put = orders.put("ada/1", "3 apples").if_absent();
@@ -304,7 +304,7 @@ fn fenced(response: Response) -> Response {
 async fn each_write_returns_its_fencing_token() -> Result<(), Error> {
     for (response, token) in [(written(), None), (fenced(written()), Some(17))] {
         let (node, bucket) = MockNode::bucket(response);
-        // The node responds only to a repeated request.
+        // The mock node responds only after it has recorded an earlier request.
         node.asked.lock().unwrap().push(Request::Describe);
         let batch = bucket.batch().write(bucket.put("k", "v"));
         let explained = bucket.put("k", "v").return_fencing_token().explain().await;

@@ -6,7 +6,7 @@ use quorate_client::{Consistency, Error, RejectionKind};
 use quorate_testing::Cluster;
 
 #[tokio::test]
-async fn a_key_has_one_truth_and_rising_tokens() -> Result<(), Error> {
+async fn a_linearizable_key_has_one_value_and_increasing_fencing_tokens() -> Result<(), Error> {
     let cluster = Cluster::start(3);
     let names = cluster
         .client()

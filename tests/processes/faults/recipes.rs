@@ -76,7 +76,7 @@ impl Scenario {
 /// Both sets of accounts move 10 from the first to the second, and then 100 to the third.
 #[test]
 #[ignore = "slow"]
-fn increments_keep_the_sum_that_sets_break() {
+fn partial_transfers_preserve_the_sum_with_incrby_but_not_with_set() {
     let scenario = Scenario {
         before: "MSET @a 100 @b 100 @c 100 @x 100 @y 100 @z 100",
         unknown: "SET @a 90; SET @b 110; DECRBY @x 10; INCRBY @y 10",

@@ -216,13 +216,13 @@ fn watches_end_right(settings: &str) -> i64 {
 
 #[test]
 #[ignore = "slow"]
-fn watches_and_mirrors_end_like_a_strict_read() {
+fn watches_and_mirrors_converge_to_a_strict_read() {
     assert_ne!(watches_end_right(""), 0);
 }
 
 /// This test waits for a minute, and needs almost no CPU in that time.
 #[test]
 #[ignore = "slow"]
-fn watches_and_mirrors_end_like_a_strict_read_without_notifications() {
+fn watches_and_mirrors_converge_to_a_strict_read_without_notifications() {
     assert_eq!(watches_end_right("notify_backlog_bytes = 0"), 0);
 }

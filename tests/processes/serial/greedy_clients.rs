@@ -133,7 +133,7 @@ fn large_values_that_are_read_at_once_do_not_fill_the_memory() {
 
 #[test]
 #[ignore = "measures latency or memory"]
-fn requests_that_wait_for_a_replica_leave_places_for_other_clients() {
+fn requests_waiting_for_a_replica_do_not_block_other_clients() {
     const PLACES: &str = "64";
     let _serial = super::SERIAL.blocking_lock();
     let mut cluster = Cluster::start_with(3, |_, server| {

@@ -383,7 +383,7 @@ fn from_parts_resolves_contradictions() {
 /// A value that a replica has seen and lacks now is rejected, whichever way it arrives. Only
 /// `restore` restores it.
 #[test]
-fn a_value_that_was_seen_and_is_missing_is_rejected() {
+fn a_replica_does_not_readmit_a_value_that_it_has_seen_and_no_longer_stores() {
     let dot = |counter| Dot {
         actor: Actor(1),
         counter,

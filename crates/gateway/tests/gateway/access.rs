@@ -90,7 +90,7 @@ async fn without_a_valid_token_only_health_checks_are_served() {
 }
 
 #[tokio::test]
-async fn a_token_allows_what_its_roles_and_buckets_say() {
+async fn a_token_is_restricted_to_its_roles_and_buckets() {
     let http = with_tokens(Limits::default());
     let (name, token) = bearer(&http, "shop", Role::Write, Some("cart*"));
     let headers = [(name, &*token)];
@@ -267,7 +267,7 @@ async fn a_token_that_exceeds_its_rate_must_wait() {
 }
 
 #[tokio::test]
-async fn a_token_pays_for_values_that_were_read_and_not_returned() {
+async fn values_read_but_not_returned_count_toward_the_rate_limit() {
     let http = with_tokens(Limits {
         bytes_per_second_max: 10_000,
         ..Limits::default()

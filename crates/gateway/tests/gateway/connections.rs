@@ -408,7 +408,7 @@ async fn a_rejected_connection_gets_the_reason() {
 
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-async fn idle_connections_of_one_client_leave_places_for_others() {
+async fn idle_connections_of_one_client_do_not_block_other_clients() {
     let server = Server::with(Limits {
         connections_max: 200,
         client_percent: 50,

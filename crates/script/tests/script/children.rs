@@ -16,7 +16,7 @@ async fn child_of(pool: &Pool, owner: &Owner) -> u32 {
 }
 
 #[test]
-fn a_confined_process_reaches_no_file_socket_or_process() {
+fn a_sandboxed_process_cannot_access_files_sockets_or_processes() {
     for (argument, expected) in [("escape-unconfined", ": true"), ("escape", ": false")] {
         let output = Command::new(PROGRAM).arg(argument).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();

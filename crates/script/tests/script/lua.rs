@@ -202,7 +202,7 @@ fn the_first_line_can_have_flags() {
 }
 
 #[tokio::test]
-async fn a_script_leaves_nothing_to_the_next_one() {
+async fn scripts_do_not_share_state() {
     let pool = Pool::new(settings());
     let mut runner = pool.runner(&owner("a")).await.unwrap();
     let child = runner.process_id();

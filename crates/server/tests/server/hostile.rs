@@ -243,7 +243,7 @@ fn nodes_of_a_rejected_layout_are_not_dialled() {
 
 /// Only the operator's certificate has all roles. Any other one needs an entry in the access table.
 #[test]
-fn a_client_certificate_without_an_entry_allows_nothing() {
+fn a_client_certificate_without_an_access_entry_has_no_permissions() {
     let cluster = Cluster::start(1);
     let config = cluster.client_config();
     let ca = cluster.report.client.with_file_name("ca");

@@ -50,7 +50,7 @@ mod sample {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_without_faults_hold() {
+fn invariants_hold_with_no_faults() {
     for seed in 0..20 {
         let report = check_seed(seed, &Profile::CALM);
         assert!(
@@ -99,7 +99,7 @@ fn hold(seeds: impl IntoIterator<Item = (u64, Profile)>, sometimes: &[&str]) {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_faults_hold() {
+fn invariants_hold_with_faults() {
     let sometimes = [
         "MissingValueDeleted",
         "TombstonesConfirmed",
@@ -144,7 +144,7 @@ fn seeds_with_faults_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_changes_of_the_layout_hold() {
+fn invariants_hold_with_layout_changes() {
     let moves = (0..20).map(|seed| (seed, Profile::MOVES));
     // In seed 143, a put to a node that does not know the kind of its bucket yet meets a new
     // layout. In the last seed, clock skew lets an `lww` put lose against an earlier one.
@@ -162,13 +162,13 @@ fn seeds_with_changes_of_the_layout_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_changes_of_n_hold() {
+fn invariants_hold_with_changes_of_n() {
     first_seeds_hold(12, &Profile::CHANGES, &["n raised", "n lowered"]);
 }
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_large_collections_hold() {
+fn invariants_hold_with_large_collections() {
     let sometimes = [
         "snapshot written",
         "head with a delta",
@@ -208,7 +208,7 @@ fn large_collections_survive_layout_changes() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_counters_hold() {
+fn invariants_hold_with_counters() {
     let sometimes = [
         "sent again",
         "CRDT: removed",
@@ -240,7 +240,7 @@ const ALTERATIONS: [&str; 6] = [
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_alterations_hold() {
+fn invariants_hold_with_alterations() {
     let others = ["LayoutSuperseded", "join", "leave", "set chosen"];
     let sometimes = [&ALTERATIONS[..], &others[..]].concat();
     let repair_outlasts_a_lower_n = 179_868_332_100_000;
@@ -263,7 +263,7 @@ fn conditional_writes_have_one_winner_while_the_home_moves() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_restarts_hold() {
+fn invariants_hold_with_restarts() {
     let sometimes = ["restart", "LayoutComplete", "OwnershipAcquired"];
     // In seeds 42 and 95, a replica that is being bootstrapped rejects a write at first. In seed
     // 142, a node stops being a replica while it tries other coordinators. In seed 1256, the
@@ -274,13 +274,13 @@ fn seeds_with_restarts_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_overload_hold() {
+fn invariants_hold_with_overload() {
     hold([(1, Profile::OVERLOAD)], &["request shed"]);
 }
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_overload_and_faults_hold() {
+fn invariants_hold_with_overload_and_faults() {
     let sometimes = ["request shed", "failed sync"];
     // In the second seed, a node shuts down while requests wait in admission control.
     let seeds = [1, 959_000_011];
@@ -292,7 +292,7 @@ fn seeds_with_overload_and_faults_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_mixed_features_hold() {
+fn invariants_hold_with_mixed_features() {
     let sometimes = [
         "wipe + watches",
         "wipe + expiry",
@@ -317,7 +317,7 @@ fn seeds_with_mixed_features_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_a_focus_hold() {
+fn invariants_hold_with_a_focus() {
     for profile in Profile::ALL.iter().filter(|one| one.focus.is_some()) {
         println!("{}", profile.name);
         hold((0..4).map(|seed| (seed, profile.clone())), &[]);
@@ -331,7 +331,7 @@ fn seeds_with_a_focus_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_updates_hold() {
+fn invariants_hold_with_updates() {
     let sometimes = ["other version", "upgrade", "too old for its cluster"];
     // In seed 83, a node of the old version hears of the new level.
     let seeds = (0..60).chain([83]);
@@ -340,7 +340,7 @@ fn seeds_with_updates_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_idle_peers_hold() {
+fn invariants_hold_with_idle_peers() {
     // In the last two seeds, a node gains only a fourth copy, and needs room for it.
     let seeds = (0..10).chain([179_844_184_700_038, 179_845_460_000_031]);
     hold(
@@ -373,7 +373,7 @@ fn the_costs_of_a_node_grow_at_most_with_the_logarithm_of_the_cluster() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_two_regions_hold() {
+fn invariants_hold_with_two_regions() {
     let sometimes = [
         "HintStored",
         "Forwarded",
@@ -387,14 +387,14 @@ fn seeds_with_two_regions_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_retirements_hold() {
+fn invariants_hold_with_retirements() {
     let sometimes = ["region retired", "retirement stalled"];
     hold((0..20).map(|seed| (seed, Profile::RETIREMENTS)), &sometimes);
 }
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_pauses_hold() {
+fn invariants_hold_with_pauses() {
     let sometimes = ["region pause", "Forwarded", "HedgeWon"];
     let watched_set_expires_in_part = 179_869_149_200_047;
     let seeds = [watched_set_expires_in_part].into_iter().chain(0..10);
@@ -408,7 +408,7 @@ fn first_seeds_hold(count: u64, profile: &Profile, sometimes: &[&str]) {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_linearizable_buckets_hold() {
+fn invariants_hold_with_linearizable_buckets() {
     let sometimes = [
         "BallotPrepared",
         "BallotRejected",
@@ -465,7 +465,7 @@ fn linearizable_buckets_survive_moves_and_a_dead_owner() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_a_lifecycle_hold() {
+fn invariants_hold_with_a_lifecycle() {
     let sometimes = [
         "join",
         "new region",
