@@ -1,11 +1,11 @@
-//! MessagePack encoding with schema evolution, for rolling upgrades. It builds on `rmp-serde`.
+//! MessagePack encoding with schema evolution, for rolling upgrades. It builds on `rmp`.
 //!
 //! A struct is encoded as an array of its fields, in order. A later version may append optional
-//! fields. `rmp-serde` expects the same fields on both sides, so two adapters wrap it:
+//! fields. The format differs from that of `rmp-serde` only in these trailing fields:
 //!
 //! - [`Encoder`] omits trailing nil fields, so a new field does not change the encoding until it
 //!   is used.
-//! - [`Adapter`] skips unknown trailing fields, and reads missing fields as nil.
+//! - [`Decoder`] skips unknown trailing fields, and reads missing fields as nil.
 
 mod decode;
 mod encode;
@@ -15,12 +15,8 @@ mod tests;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use decode::Adapter;
+use decode::Decoder;
 use encode::Encoder;
-
-/// The maximum nesting depth. No message is recursive, but an unknown field could be nested deeply
-/// enough to overflow the stack.
-const DEPTH_MAX: usize = 32;
 
 /// Encodes a value.
 pub(crate) fn to_bytes<T: Serialize>(value: &T) -> Bytes {
@@ -40,15 +36,12 @@ pub(crate) fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Bytes {
 /// # Errors
 /// Returns an error message if the bytes are not a valid `T`, or if there are trailing bytes.
 pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-    decoder.set_max_depth(DEPTH_MAX);
-    let value = T::deserialize(Adapter(&mut decoder)).map_err(|error| error.to_string())?;
-    // Detect trailing bytes by trying to read one more value, because the decoder does not expose
-    // its position. Reading the type marker fails only at the end of the input.
-    match bool::deserialize(&mut decoder) {
-        Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
-        _ => Err("trailing bytes".to_owned()),
+    let mut decoder = Decoder::new(bytes);
+    let value = T::deserialize(&mut decoder).map_err(|error| error.to_string())?;
+    if !decoder.is_at_end() {
+        return Err("trailing bytes".to_owned());
     }
+    Ok(value)
 }
 
 /// The first element of a list, if it is a number.

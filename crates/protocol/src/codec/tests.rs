@@ -1,16 +1,17 @@
 use std::collections::BTreeMap;
 
+use super::decode::DEPTH_MAX;
 use super::*;
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
 enum VariantShape {
     Unit,
     Newtype(Option<i64>),
-    Tuple(u8, &'static str),
+    Tuple(u8, String),
     Struct { float: f32, list: Vec<i32> },
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
 struct AllTypes {
     forms: Vec<VariantShape>,
     numbers: (i8, i16, u16, u32, u64, u128, f64),
@@ -30,7 +31,7 @@ fn encoding_matches_rmp_serde() {
             .chain([
                 VariantShape::Unit,
                 VariantShape::Newtype(None),
-                VariantShape::Tuple(200, "text"),
+                VariantShape::Tuple(200, "text".to_owned()),
                 VariantShape::Struct {
                     float: 1.5,
                     list: vec![-1, 128, 40_000],
@@ -45,6 +46,19 @@ fn encoding_matches_rmp_serde() {
     };
     let expected = rmp_serde::to_vec(&value).unwrap();
     assert_eq!(to_bytes(&value), expected);
+    assert_eq!(from_bytes(&expected), Ok(value));
+    for end in 0..expected.len() {
+        assert!(from_bytes::<AllTypes>(&expected[..end]).is_err());
+    }
+}
+
+#[test]
+fn integers_out_of_range_and_surplus_input_are_rejected() {
+    assert!(from_bytes::<u8>(&to_bytes(&256)).is_err());
+    assert!(from_bytes::<u64>(&to_bytes(&-1)).is_err());
+    assert!(from_bytes::<i64>(&to_bytes(&u64::MAX)).is_err());
+    assert!(from_bytes::<(u8, u8)>(&to_bytes(&(1, 2, 3))).is_err());
+    assert_eq!(from_bytes::<u8>(&[1, 2]), Err("trailing bytes".to_owned()));
 }
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
@@ -167,6 +181,7 @@ fn an_unexpected_text_is_not_quoted() {
         from_bytes::<Option<bool>>(&text).unwrap_err(),
         from_bytes::<u128>(&text).unwrap_err(),
         from_bytes::<()>(&text).unwrap_err(),
+        from_bytes::<u64>(&text).unwrap_err(),
     ] {
         assert!(error.len() < 100, "{error}");
     }
