@@ -93,19 +93,6 @@ impl Dataset {
         );
     }
 
-    /// Stores these keys, and replaces the value of every second one.
-    pub(crate) fn load_and_overwrite_half(self, nodes: &BenchCluster, numbers: Range<u64>) {
-        with_bucket(&nodes.cluster, BUCKET, async |bucket| {
-            for range in batch_ranges(numbers) {
-                let contexts = self.batch(range.clone()).store(bucket.clone()).await;
-                let overwrites = range.zip(contexts).step_by(2).collect();
-                self.batch_with_contexts(overwrites)
-                    .store(bucket.clone())
-                    .await;
-            }
-        });
-    }
-
     /// Replaces the values of these keys with one batch. Returns how long that has taken.
     pub(crate) fn overwrite(
         self,

@@ -8,8 +8,6 @@
 //! - `copy`: a node loses its disk, and gets one partition with `BENCH_KEYS` (4,000,000) keys of
 //!   100 bytes from the others. Prints the bytes and the CPU time for each key, and the bytes for a
 //!   put before and afterwards.
-//! - `holes`: the same with `BENCH_KEYS` (40,000) keys, of which half were overwritten. Their
-//!   tombstones are purged before the copy.
 //! - `rate`: a node loses its disk with `BENCH_KEYS` (1,000,000) keys of 1 KiB. Prints the rate of
 //!   copying, alone and beside 1,000 requests a second, and the latency of these requests.
 //! - `sizes`: clusters with `BENCH_KEYS` (1000000,10000000,50000000) keys of 100 bytes. Prints a
@@ -47,7 +45,7 @@ use quorate_benches::process::{average_us, cpu_time};
 use quorate_benches::{Distribution, options};
 
 use crate::data::{Dataset, KeyDistribution};
-use crate::nodes::{ALL, BenchCluster, MaintenanceInterval, SUBJECT};
+use crate::nodes::{BenchCluster, MaintenanceInterval, SUBJECT};
 
 /// The number of puts whose bytes `copy` measures.
 const PUTS: u64 = 2_000;
@@ -60,9 +58,8 @@ fn main() {
     let Some(wanted) = options::arguments("scale") else {
         return;
     };
-    let parts: [Part; 5] = [
+    let parts: [Part; 4] = [
         ("copy", copy, &[4_000_000]),
-        ("holes", holes, &[40_000]),
         ("rate", rate, &[1_000_000]),
         (
             "sizes",
@@ -89,27 +86,11 @@ fn window() -> Duration {
     options::seconds(5)
 }
 
+/// Measures how a node gets the only partition with keys, and puts before and afterwards.
 fn copy(keys: u64) {
     let data = Dataset::new(KeyDistribution::One, 100);
-    let nodes = BenchCluster::start(MaintenanceInterval::Default);
+    let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
     data.load(&nodes, 0..keys);
-    copy_partition(nodes, data, keys);
-}
-
-/// The dots of the overwritten values are holes in the clock of the new replica. Later puts must
-/// have the same actor, so the sources are not restarted, and keep their short interval.
-fn holes(keys: u64) {
-    let data = Dataset::new(KeyDistribution::One, 100);
-    let nodes = BenchCluster::start(MaintenanceInterval::Short);
-    data.load_and_overwrite_half(&nodes, 0..keys);
-    let purged = |node| nodes.metric(node, "quorate_tombstones_purged_total");
-    let least = || ALL.map(purged).into_iter().min().unwrap_or(0);
-    nodes.count_to("purging tombstones", keys / 2, least);
-    copy_partition(nodes, data, keys);
-}
-
-/// Measures how a node gets the only partition with keys, and puts before and afterwards.
-fn copy_partition(mut nodes: BenchCluster, data: Dataset, keys: u64) {
     let put_bytes = |nodes: &BenchCluster, first: u64| {
         let before = nodes.fresh_metric(SUBJECT, COMMIT_BYTES);
         data.put_each(nodes, first..first + PUTS);
