@@ -22,8 +22,9 @@ fn at(number: usize, request: Request) -> Request {
 /// Three nodes with this number of large sets in one group.
 fn large_sets(sets: usize) -> Cluster {
     // The tests count disk reads, which the cache would hide.
-    let mut c = Cluster::limited(3, |limits| limits.record_cache_bytes = 0).comparing_tables();
-    c.set_clocks(0);
+    let mut c = Cluster::limited(3, |limits| limits.record_cache_bytes = 0)
+        .comparing_tables()
+        .with_clocks();
     let mut grouped_sets = with_kind(BucketKind::Set);
     grouped_sets.group_by = Some("/".to_owned());
     c.manage(0, BucketAction::Create(grouped_sets));

@@ -27,8 +27,7 @@ fn of_kind(kind: BucketKind) -> PropertyChanges {
 
 /// Five nodes with a bucket of carts, which are maps, and a bucket of orders.
 fn shop() -> Cluster {
-    let mut c = Cluster::of(5).comparing_tables();
-    c.set_clocks(0);
+    let mut c = Cluster::of(5).comparing_tables().with_clocks();
     create(&mut c, CARTS, of_kind(BucketKind::Map));
     create(&mut c, ORDERS, of_kind(BucketKind::MultiValue));
     c

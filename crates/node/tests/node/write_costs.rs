@@ -1,7 +1,7 @@
 //! The cost of a write must not keep rising while a client repeats it on one key.
 //!
 //! Each test sends the requests of the clients' write methods for three simulated minutes, with
-//! default limits and maintenance. `benches/measure-writes` does the same with real processes.
+//! default limits and maintenance. `benches/measure-writes` measures real increments.
 
 use quorate_crdt::Operation;
 use quorate_node::Limits;

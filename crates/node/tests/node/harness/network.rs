@@ -183,7 +183,7 @@ impl Cluster {
         loop {
             self.deliver_all(|e| !is_held(e));
             let unsynced: Vec<usize> = (0..self.disks.len())
-                .filter(|at| self.is_unsynced(*at))
+                .filter(|at| !self.failed[*at] && self.is_unsynced(*at))
                 .collect();
             if unsynced.is_empty() && !self.prefetch_all() {
                 return;
