@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_client::Client;
 use quorate_protocol::{BucketAction, BucketDescription, CLUSTER_BUCKET};
 use tokio::sync::mpsc;
@@ -94,7 +95,17 @@ pub struct CreateSummary {
 /// If no bucket can be read, if the storage fails or loses an uploaded file, or if a concurrent
 /// backup completes first. Also fails, without writing anything, if the cluster was emptied after
 /// the previous backup.
-pub async fn create(
+pub fn create<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
+    options: CreateOptions,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<CreateSummary, Error>> {
+    // A boxed future is compiled here, instead of once in each crate that awaits it.
+    Box::pin(run(client, repository, options, progress))
+}
+
+async fn run(
     client: &Client,
     repository: &Repository,
     options: CreateOptions,

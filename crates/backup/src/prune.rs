@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
+
 use crate::error::Error;
 use crate::manifest::{
     BackupCatalog, COMPLETE, DATA, DELETED, Manifest, UNFINISHED, list_manifests,
@@ -136,7 +138,16 @@ pub struct PruneSummary {
 /// # Errors
 /// If the storage fails. After [`Error::UnsupportedVersion`], nothing was deleted, because this
 /// version cannot tell which files a newer backup needs.
-pub async fn prune(
+pub fn prune<'a>(
+    repository: &'a Repository,
+    policy: &'a RetentionPolicy,
+    options: PruneOptions<'a>,
+) -> BoxFuture<'a, Result<PruneSummary, Error>> {
+    // A boxed future is compiled here, instead of once in each crate that awaits it.
+    Box::pin(run(repository, policy, options))
+}
+
+async fn run(
     repository: &Repository,
     policy: &RetentionPolicy,
     options: PruneOptions<'_>,
