@@ -213,7 +213,7 @@ build_release() {
     dir=$(target_dir)/release || return 1
     if [ ! -x "$dir/quorate" ]; then
         note "The first build compiles about 300 crates and RocksDB, and then Quorate itself."
-        note "It takes 15 to 30 minutes on two cores; this host has $(getconf _NPROCESSORS_ONLN)."
+        note "It takes 15 to 25 minutes on two cores; this host has $(getconf _NPROCESSORS_ONLN)."
     fi
     mkdir -p "$dir" && touch "$dir/.started"
     # The progress must not hold standard output open, because the caller reads it to its end.
