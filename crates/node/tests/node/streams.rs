@@ -75,6 +75,34 @@ fn the_exchanges_find_what_a_stream_has_missed() {
     assert!(filled.c.total("KeyReconciled") > 0);
 }
 
+/// The stream skips the lookup of keys that it believes to be absent.
+#[test]
+fn a_stream_keeps_local_writes_ahead_of_its_cursor() {
+    let mut filled = with_third_page(|_| {});
+    let mut keys = filled.keys.clone();
+    keys.sort();
+    let written: Vec<_> = keys[KEYS / 2..].iter().step_by(17).collect();
+    let c = &mut filled.c;
+    for (counter, key) in (10_000..).zip(&written) {
+        c.store_record(
+            2,
+            key,
+            &record_with(&[(foreign_dot(counter), "local")], &[]),
+        );
+    }
+    c.store_record(
+        2,
+        &keys[KEYS - 1],
+        &record_with(&[(foreign_dot(9_999), "last")], &[]),
+    );
+    while c.event_count(2, "PageStreamed") < 6 {
+        c.run_for(SECOND / 200);
+    }
+    for key in written.into_iter().chain(keys.last()) {
+        assert_eq!(c.record(2, key).live().len(), 2, "{key}");
+    }
+}
+
 /// Rule R3: node 2 never had the replaced values, so only an exchange may tell it of their dots.
 #[test]
 #[ignore = "slow"]

@@ -7,8 +7,8 @@ use quorate_protocol::{KeyRecord, Rejection, VnodeId};
 use quorate_storage::Batch;
 
 use crate::replica::Replica;
-use crate::replica::rows::{KeyRef, meta};
-use crate::replica::write::merge::{MergeBatch, MergeSource};
+use crate::replica::rows::{KeyRef, meta, records};
+use crate::replica::write::merge::{MergeBatch, MergeResult, MergeSource};
 
 impl<W> Replica<W> {
     /// Whether the vnode is incomplete, and has neither finished nor skipped its stream.
@@ -35,8 +35,8 @@ impl<W> Replica<W> {
         self.commit(batch)
     }
 
-    /// Merges whole records of distinct keys, and stores the resume position in the same commit.
-    /// Keys that are corrupt locally are left for the exchange that follows the stream.
+    /// Merges whole records in ascending key order, and stores the resume position in the same
+    /// commit. Keys that are corrupt locally are left for the exchange that follows the stream.
     ///
     /// # Errors
     /// Fails if, for example, the disk is full. The preceding records have then been stored.
@@ -45,13 +45,20 @@ impl<W> Replica<W> {
         id: VnodeId,
         records: &[KeyRecord],
     ) -> Result<(), Rejection> {
+        self.vnode(id)?;
+        let absent = self.count_leading_absent(id, records);
         let mut changes = MergeBatch::default();
         let mut merged = 0;
         let result = records.iter().try_for_each(|theirs| {
             let key_ref = KeyRef::new(id, theirs.bucket, &theirs.key);
             // A record that cannot be decoded is corrupt at the sender.
             if let Ok(incoming) = Record::decode(&theirs.record) {
-                match self.load_and_merge(key_ref, &incoming, MergeSource::Replica, &mut changes) {
+                let result = if merged < absent {
+                    self.merge_into_absent(key_ref, &incoming, &mut changes)
+                } else {
+                    self.load_and_merge(key_ref, &incoming, MergeSource::Replica, &mut changes)
+                };
+                match result {
                     Ok(_) | Err(Rejection::Corrupt(_)) => {}
                     Err(rejection) => return Err(rejection),
                 }
@@ -64,5 +71,42 @@ impl<W> Replica<W> {
             self.commit_merged(id, changes, MergeSource::Replica);
         }
         result
+    }
+
+    /// Returns how many of these sorted keys precede the first local record in their range. One
+    /// seek thus replaces their lookups. Returns 0 after an error, and on a slow disk, where only
+    /// the lookups are prefetched.
+    fn count_leading_absent(&self, id: VnodeId, records: &[KeyRecord]) -> usize {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else {
+            return 0;
+        };
+        if self.has_slow_reads() {
+            return 0;
+        }
+        let row = |record: &KeyRecord| KeyRef::new(id, record.bucket, &record.key).row();
+        match records::first_row(self.storage(), &row(first), &row(last)) {
+            Ok(None) => records.len(),
+            Ok(Some(stored)) => records.partition_point(|record| row(record) < stored),
+            Err(_) => 0,
+        }
+    }
+
+    /// Like [`Replica::load_and_merge`], for a key that has no local record.
+    fn merge_into_absent(
+        &mut self,
+        key_ref: KeyRef<'_>,
+        incoming: &Record,
+        changes: &mut MergeBatch,
+    ) -> Result<MergeResult, Rejection> {
+        let removed = self.dots_with_residual_tombstones(key_ref, incoming)?;
+        let empty = Record::new().into();
+        self.merge_record(
+            key_ref,
+            empty,
+            &removed,
+            incoming,
+            MergeSource::Replica,
+            changes,
+        )
     }
 }

@@ -391,6 +391,21 @@ pub(crate) fn visit(
     storage.visit_range(Family::Records, range, &mut visitor)
 }
 
+/// Returns the storage key of the first record in the inclusive range `first..=last`.
+pub(crate) fn first_row(
+    storage: &dyn Storage,
+    first: &[u8],
+    last: &[u8],
+) -> Result<Option<Vec<u8>>, StorageError> {
+    let end = [last, &[0]].concat();
+    let mut found = None;
+    storage.visit(Family::Records, first, Some(&end), &mut |row, _| {
+        found = Some(row.to_vec());
+        ControlFlow::Break(())
+    })?;
+    Ok(found)
+}
+
 /// Returns a prefetch target for the records in a range, until `guide` stops the prefetch.
 pub(crate) fn prefetch_targets(
     bounds: Bounds,

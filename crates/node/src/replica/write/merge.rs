@@ -236,7 +236,7 @@ impl<W> Replica<W> {
 
     /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
     /// `already_removed` is the result of [`Replica::dots_with_residual_tombstones`].
-    pub(super) fn merge_record(
+    pub(in crate::replica) fn merge_record(
         &mut self,
         key_ref: KeyRef<'_>,
         loaded: LoadedRecord,
