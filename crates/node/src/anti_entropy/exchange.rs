@@ -8,6 +8,11 @@
 //! root hashes, then descends into the ranges whose hashes differ, and finally merges the records
 //! of the divergent keys in both directions.
 //!
+//! While the peer's records keep superseding the local ones, the initiator *withholds* its records
+//! and only fetches the peer's. It accepts a fetched record only if the peer lacks nothing of the
+//! local one, so that sending it would not have changed the peer's record. Otherwise it sends the
+//! key again, with its record.
+//!
 //! A recovering or bootstrapping replica also fetches the peer's tombstones. At the end, it
 //! *adopts* the dots (write ids) that the peer had seen when the exchange began, and from then on
 //! rejects delayed copies of their values. This is safe because it has merged every value that was
@@ -68,6 +73,7 @@ pub(crate) struct Exchange {
     pub(crate) peer: NodeId,
     pub(crate) began: Time,
     pub(crate) step: ExchangePhase,
+    pub(crate) turn: Turn,
     /// The replies to the current request, from the local replica and from the peer.
     responses: SmallMap<NodeId, MaintenanceReply>,
     /// Whether this node adopts the dots that the peer had seen, because the vnode is recovering or
@@ -80,6 +86,10 @@ pub(crate) struct Exchange {
     is_peer_intact: bool,
     pub(crate) ranges: Vec<Range>,
     pub(crate) keys: BTreeSet<(BucketId, Bytes)>,
+    /// The keys of the current batch whose local record was omitted from the request.
+    pub(crate) withheld: BTreeSet<(BucketId, Bytes)>,
+    /// The keys that were withheld, although the peer lacks part of their local record.
+    pub(crate) must_send: BTreeSet<(BucketId, Bytes)>,
     /// The number of divergent keys that belong to dropped buckets.
     dropped_keys: usize,
     /// Whether the exchange has requested the peer's tombstones.
@@ -105,8 +115,6 @@ pub(crate) struct Exchange {
     pub(crate) cost: RepairSummary,
     /// The byte budget reserved for the pending response, expressed as its refill time.
     pub(crate) reserved: Duration,
-    /// The pending response's share of the per-peer limit on pending responses.
-    pub(crate) awaited: Duration,
     /// Whether this node has received any new data in the exchange.
     pub(crate) learned: bool,
     /// The stream that the exchange waits for.
@@ -125,12 +133,14 @@ pub(crate) enum ExchangePhase {
     Parts(Vec<Range>),
     /// Waiting for the byte budget before sending records. No request is in flight.
     AwaitsBudget,
+    /// Waiting for a turn. No request is in flight.
+    AwaitsTurn { since: Time },
     /// Waiting for a disk prefetch before the next step. No request is in flight.
     Prefetch,
-    /// The other replica merges these records into its own, and returns the results.
+    /// The other replica merges these local records, unless they are withheld, and returns its own.
     Reconcile(Vec<KeyRecord>),
-    /// This replica merges the results. Each entry holds the record that was sent and the record
-    /// that was returned.
+    /// This replica merges the results. Each entry holds the local record at the time of the
+    /// request, and the record that was returned.
     Merge(VecDeque<(KeyRecord, Bytes)>),
     /// Fetching the peer's tombstones that have yet to be garbage-collected. A replica that adopts
     /// the peer's dots must know these tombstones too.
@@ -143,6 +153,16 @@ pub(crate) enum ExchangePhase {
     Page,
     /// This replica merges the page.
     MergePage,
+}
+
+/// Whether an exchange may currently run a bulk transfer. See [`super::turns`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Turn {
+    /// The exchange has not had a turn yet.
+    NeverHeld,
+    Held,
+    /// The exchange has had a turn, and needs a new one for its next batch.
+    Ended,
 }
 
 /// The progress of a bulk stream, during which the exchange pauses. See [`super::stream`].
@@ -165,12 +185,15 @@ impl Exchange {
             peer,
             began,
             step: ExchangePhase::Root,
+            turn: Turn::NeverHeld,
             responses: SmallMap::new(),
             adopts: false,
             seen: None,
             is_peer_intact: false,
             ranges: Vec::new(),
             keys: BTreeSet::new(),
+            withheld: BTreeSet::new(),
+            must_send: BTreeSet::new(),
             dropped_keys: 0,
             tombstones_requested: false,
             tombstones_from: None,
@@ -182,7 +205,6 @@ impl Exchange {
             is_routine: false,
             cost: RepairSummary::default(),
             reserved: Duration::ZERO,
-            awaited: Duration::ZERO,
             learned: false,
             stream: None,
             has_tried_stream: false,
@@ -202,6 +224,15 @@ impl Exchange {
         });
         let split_index = self.ranges.len() - taken.count();
         self.ranges.split_off(split_index)
+    }
+
+    /// Returns the request entry for a local record, which is empty if the record is withheld.
+    fn outgoing(&self, local: &KeyRecord) -> KeyRecord {
+        let mut outgoing = local.clone();
+        if self.withheld.contains(&(local.bucket, local.key.clone())) {
+            outgoing.record = Bytes::new();
+        }
+        outgoing
     }
 }
 
@@ -292,26 +323,25 @@ impl AntiEntropy {
                     // An empty response means that the peer's record of the first key is corrupt.
                     // Skip that key until it is repaired.
                     exchange.must_repeat |= records.is_empty();
-                    let rest = sent.iter().skip(records.len().max(1));
-                    exchange
-                        .keys
-                        .extend(rest.map(|r| (r.bucket, r.key.clone())));
+                    for unanswered in sent.iter().skip(records.len().max(1)) {
+                        let key = (unanswered.bucket, unanswered.key.clone());
+                        exchange.withheld.remove(&key);
+                        exchange.keys.insert(key);
+                    }
                     if exchange.is_final_sync {
                         exchange.cost.keys += records.len() as u64;
+                        exchange.end_turn();
                         return self.take_next_step(cx, exchange);
                     }
                     if lacks_most_keys(&sent) {
                         exchange.try_stream(cx);
                     }
                     let returned = sent.into_iter().zip(records).map(|(sent, record)| {
-                        let record = record.unwrap_or_else(|| sent.record.clone());
+                        let record = record.unwrap_or_else(|| exchange.outgoing(&sent).record);
                         (sent, record)
                     });
-                    return self.queue_merge_job(
-                        cx,
-                        exchange,
-                        ExchangePhase::Merge(returned.collect()),
-                    );
+                    let step = ExchangePhase::Merge(returned.collect());
+                    return self.queue_merge_job(cx, exchange, step);
                 }
                 false
             }
@@ -354,6 +384,10 @@ impl AntiEntropy {
         }
         exchange.is_routine =
             exchange.is_routine && self.routine.contains((vnode, peer)) && !cx.may_be_behind(vnode);
+        if exchange.needs_turn(cx) {
+            exchange.wait_for_turn(now);
+            return self.store_exchange(exchange);
+        }
         if let Some(stream) = exchange.stream.take() {
             return self.continue_stream(cx, exchange, stream);
         }
@@ -391,6 +425,10 @@ impl AntiEntropy {
             exchange.step = ExchangePhase::Prefetch;
             return self.store_exchange(exchange);
         }
+        // A final sync ignores the returned records, and a full disk interrupts their merge.
+        // Neither would learn which records it must send.
+        let may_withhold =
+            self.peers_ahead.contains(&peer) && !exchange.is_final_sync && !cx.replica.is_full();
         let mut records = Vec::new();
         let mut bytes = 0;
         while let Some((bucket, key)) = exchange.keys.pop_first() {
@@ -423,6 +461,13 @@ impl AntiEntropy {
             if exchange.is_final_sync && record.is_empty() {
                 continue;
             }
+            let bucket_key = (bucket, key.clone());
+            if may_withhold
+                && !record.live().is_empty()
+                && !exchange.must_send.contains(&bucket_key)
+            {
+                exchange.withheld.insert(bucket_key);
+            }
             let record = encoded(&record);
             bytes += record.len() + key.len();
             records.push(KeyRecord {
@@ -437,7 +482,7 @@ impl AntiEntropy {
         if !records.is_empty() {
             let request = MaintenanceRequest::Reconcile(ReconcileRequest {
                 vnode,
-                records: records.clone(),
+                records: records.iter().map(|r| exchange.outgoing(r)).collect(),
                 is_routine: exchange.is_routine,
             });
             // Reserve budget for the response, too.
@@ -448,6 +493,7 @@ impl AntiEntropy {
             self.send_exchange_request(cx, vnode, peer, request);
             return;
         }
+        exchange.end_turn();
         if !exchange.ranges.is_empty() {
             return self.take_next_step(cx, exchange);
         }

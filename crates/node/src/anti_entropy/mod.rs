@@ -11,6 +11,7 @@
 //!
 //! A node runs many exchanges concurrently, because each needs several round trips, and a
 //! cross-region exchange spends most of its time waiting. All exchanges share one byte budget.
+//! Within a region, only a few of them transfer many keys at a time (`turns`).
 
 pub(crate) mod catch_up;
 pub(crate) mod exchange;
@@ -22,6 +23,7 @@ mod reconnects;
 pub(crate) mod roots;
 pub(crate) mod routine;
 pub(crate) mod stream;
+mod turns;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -33,7 +35,7 @@ use quorate_ring::NodeId;
 use rand::Rng;
 
 use crate::anti_entropy::catch_up::RegionCatchUpState;
-use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
+use crate::anti_entropy::exchange::{Exchange, ExchangePhase, Turn};
 use crate::anti_entropy::on_demand::OnDemandRepair;
 use crate::anti_entropy::queue::ExchangeQueue;
 use crate::anti_entropy::reconnects::ReconnectedPairs;
@@ -71,9 +73,6 @@ const BEGIN_EARLIER: Duration = Duration::from_millis(500);
 /// higher limit, most responses of a slow peer would time out and be sent again, which would also
 /// consume the budget of exchanges with other peers.
 const AWAITED_MAX: Duration = Duration::from_millis(300);
-/// The maximum number of pending stream pages from one peer in this region. Local round trips are
-/// short, so more pages would arrive in bursts and delay client requests.
-const PAGES_AWAITED_MAX: u32 = 2;
 
 /// The anti-entropy scheduler: running and queued exchanges, and their shared byte budget.
 #[derive(Debug, Default)]
@@ -102,6 +101,9 @@ pub(crate) struct AntiEntropy {
     /// The average size of the records that this node lacked and received recently. `None` before
     /// the first one.
     missing_bytes: Option<u64>,
+    /// The peers whose record superseded the local one in the last key that was merged. A replica
+    /// that has missed writes is usually behind on most keys, so this predicts the next ones.
+    peers_ahead: BTreeSet<NodeId>,
     /// When the byte budget will have refilled. A time in the past means that budget is available.
     paid_until: Time,
     copied: stream::StreamingStats,
@@ -117,7 +119,7 @@ pub(crate) struct AntiEntropy {
 
 impl Worker for AntiEntropy {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        let resume_at = self.next_awaiting_budget().map(|_| self.paid_until);
+        let resume_at = self.next_to_resume().map(|_| self.paid_until);
         let is_full = self.in_progress.len() >= EXCHANGES_MAX;
         let begin_at = (!is_full).then(|| {
             let retry = (!self.retries.is_empty()).then_some(self.retry_at);
@@ -134,7 +136,7 @@ impl Worker for AntiEntropy {
         resume_at.into_iter().chain(begin_at).min()
     }
 
-    /// Continues an exchange that waited for the budget, or begins the next one.
+    /// Continues an exchange that waited for the budget or for a turn, or begins the next one.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         // Comparisons are small, so they do not wait for the budget.
@@ -149,9 +151,12 @@ impl Worker for AntiEntropy {
             return self.begin_exchange(cx, pair, true);
         }
         if self.paid_until <= now
-            && let Some(vnode) = self.next_awaiting_budget()
-            && let Some(exchange) = self.in_progress.remove(&vnode)
+            && let Some(vnode) = self.next_to_resume()
+            && let Some(mut exchange) = self.in_progress.remove(&vnode)
         {
+            if let ExchangePhase::AwaitsTurn { .. } = exchange.step {
+                exchange.turn = Turn::Held;
+            }
             return if cx.is_up(exchange.peer) {
                 self.take_next_step(cx, exchange)
             } else {
@@ -286,13 +291,22 @@ impl AntiEntropy {
         awaited.is_none_or(|awaited| *awaited < AWAITED_MAX)
     }
 
-    /// Returns the next exchange to resume once the budget allows. On-demand exchanges come first.
-    fn next_awaiting_budget(&self) -> Option<VnodeId> {
+    /// Returns the next exchange to resume once the budget allows. On-demand exchanges come first,
+    /// then those that hold a turn, because others wait for it.
+    fn next_to_resume(&self) -> Option<VnodeId> {
         let waiting = self.in_progress.values().filter(|exchange| {
             matches!(exchange.step, ExchangePhase::AwaitsBudget) && self.may_request(exchange.peer)
         });
-        let next = waiting.min_by_key(|exchange| !exchange.demanded);
-        next.map(|exchange| exchange.vnode)
+        waiting
+            .chain(self.next_awaiting_turn())
+            .min_by_key(|exchange| {
+                (
+                    !exchange.demanded,
+                    exchange.turn != Turn::Held,
+                    exchange.vnode,
+                )
+            })
+            .map(|exchange| exchange.vnode)
     }
 }
 
@@ -644,12 +658,7 @@ impl AntiEntropy {
         bytes: u64,
     ) {
         exchange.reserved = self.charge_budget(cx, Some(exchange), bytes);
-        exchange.awaited = if exchange.is_streaming_within_region(cx) {
-            exchange.reserved.max(AWAITED_MAX / PAGES_AWAITED_MAX)
-        } else {
-            exchange.reserved
-        };
-        *self.awaited.entry(exchange.peer).or_default() += exchange.awaited;
+        *self.awaited.entry(exchange.peer).or_default() += exchange.reserved;
     }
 
     /// Refunds the budget reserved for a response. Call this when the response arrives and its
@@ -657,7 +666,7 @@ impl AntiEntropy {
     pub(crate) fn release_budget(&mut self, exchange: &mut Exchange) {
         let reserved = std::mem::take(&mut exchange.reserved);
         if let Some(awaited) = self.awaited.get_mut(&exchange.peer) {
-            *awaited -= std::mem::take(&mut exchange.awaited);
+            *awaited -= reserved;
         }
         self.paid_until = self.paid_until.before(reserved);
     }

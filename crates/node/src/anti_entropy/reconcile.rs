@@ -4,8 +4,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, Record};
+use quorate_causal::{Dot, Record, Sibling};
 use quorate_protocol::{KeyRecord, VnodeId};
+use quorate_ring::NodeId;
 use quorate_storage::PrefetchTarget;
 
 use crate::anti_entropy::AntiEntropy;
@@ -103,6 +104,7 @@ impl AntiEntropy {
             return false;
         }
         if records.is_empty() {
+            exchange.end_turn();
             self.take_next_step(cx, exchange);
             return false;
         }
@@ -125,14 +127,24 @@ impl AntiEntropy {
         while units > 0
             && let Some((sent, record)) = records.pop_front()
         {
-            if !is_complete && let (Ok(local), Ok(remote)) = (decode(&sent.record), decode(&record))
-            {
-                let rejected = rejected_values(&local, &remote);
-                exchange.must_repeat |= !rejected.is_empty();
-                cx.replica
-                    .queue_missing_value_check(vnode, sent.bucket, &sent.key, &rejected);
-            }
             let bucket_key = (sent.bucket, sent.key.clone());
+            let was_withheld = exchange.withheld.remove(&bucket_key);
+            if let (Ok(local), Ok(remote)) = (decode(&sent.record), decode(&record)) {
+                self.update_peers_ahead(exchange.peer, &local, &remote);
+                if was_withheld && !local.missing_in(&remote).is_empty() {
+                    units = units.saturating_sub(KEY_UNITS + cost(&sent.record) + cost(&record));
+                    exchange.must_send.insert(bucket_key.clone());
+                    exchange.keys.insert(bucket_key);
+                    continue;
+                }
+                if !is_complete {
+                    let rejected = rejected_values(&local, &remote);
+                    exchange.must_repeat |= !rejected.is_empty();
+                    cx.replica
+                        .queue_missing_value_check(vnode, sent.bucket, &sent.key, &rejected);
+                }
+            }
+            exchange.must_send.remove(&bucket_key);
             let remote = KeyRecord { record, ..sent };
             let mut merged = cx.reconcile(vnode, &remote, MergeSource::OwnExchange);
             let removed = exchange.removed.remove(&bucket_key);
@@ -166,6 +178,19 @@ impl AntiEntropy {
             }
         }
         Ok(())
+    }
+
+    /// Records whether the peer has removed all values of a local record.
+    fn update_peers_ahead(&mut self, peer: NodeId, local: &Record, remote: &Record) {
+        if local.live().is_empty() {
+            return;
+        }
+        let is_removed = |value: &Sibling| remote.tombstones().contains(value.range.dot);
+        if local.live().iter().all(is_removed) {
+            self.peers_ahead.insert(peer);
+        } else {
+            self.peers_ahead.remove(&peer);
+        }
     }
 }
 

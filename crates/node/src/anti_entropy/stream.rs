@@ -206,10 +206,8 @@ impl AntiEntropy {
             return self.store_exchange(exchange);
         }
         exchange.step = ExchangePhase::Page;
-        // Reserve budget for the page. The first request may be declined at no cost, so it reserves
-        // budget only within a region, where the first pages of all streams would otherwise arrive
-        // in one burst.
-        if has_begun || exchange.is_streaming_within_region(cx) {
+        // Reserve budget for the page, except in the first request, which may be declined.
+        if has_begun {
             self.reserve_budget(cx, &mut exchange, PAGE_BYTES_MAX as u64);
         }
         self.store_exchange(exchange);
@@ -316,6 +314,7 @@ impl AntiEntropy {
             return true;
         }
         cx.emit(Event::PageStreamed);
+        exchange.end_turn();
         self.take_next_step(cx, exchange);
         false
     }

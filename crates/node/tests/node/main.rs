@@ -12,6 +12,7 @@ mod bucket_names;
 mod bucket_updates;
 mod buckets;
 mod budgets;
+mod catch_up;
 mod clocks;
 mod conditions;
 mod corrupt_metadata;
