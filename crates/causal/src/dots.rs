@@ -21,6 +21,12 @@ pub struct IntervalSet {
 }
 
 impl IntervalSet {
+    /// Creates a set from intervals that are in ascending order and do not touch.
+    pub(crate) fn from_sorted(intervals: Vec<(u64, u64)>) -> Self {
+        debug_assert!(intervals.is_sorted_by(|a, b| a.1 + 1 < b.0));
+        IntervalSet { intervals }
+    }
+
     /// Whether `counter` is in the set.
     #[must_use]
     pub fn contains(&self, counter: u64) -> bool {

@@ -267,12 +267,14 @@ impl DotSet {
 }
 
 /// Appends a number in unsigned LEB128, as [`Reader::varint`] reads it.
+#[inline]
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
+    // `put_u8` is not inlined, and calls `memcpy` for each byte.
     while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
+        out.extend_from_slice(&[value as u8 | 0x80]);
         value >>= 7;
     }
-    out.put_u8(value as u8);
+    out.extend_from_slice(&[value as u8]);
 }
 
 pub(crate) fn put_actor(out: &mut BytesMut, actor: Actor) {
@@ -415,7 +417,18 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If the bytes end within the number, or are not its shortest encoding.
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
+        match self.rest {
+            [byte @ ..0x80, rest @ ..] => {
+                self.rest = rest;
+                Ok(u64::from(*byte))
+            }
+            _ => self.multibyte_varint(),
+        }
+    }
+
+    fn multibyte_varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;

@@ -78,15 +78,15 @@ impl PagedDotSet {
         }
         let pages = self.actors.entry(actor).or_default();
         let start = page_start_for(pages, first);
-        let mut joined = IntervalSet::default();
+        // An interval takes at least two bytes of a page.
+        let mut intervals = Vec::with_capacity(PAGE_BYTES_MAX / 2 + 1);
         let touched = start..=last.saturating_add(1);
         while let Some((&page_start, page)) = pages.range(touched.clone()).next() {
-            for (first, last) in decode_intervals(page) {
-                joined.insert(first, last);
-            }
+            intervals.extend(decode_intervals(page));
             pages.remove(&page_start);
             self.changed.insert((actor, page_start));
         }
+        let mut joined = IntervalSet::from_sorted(intervals);
         joined.insert(first, last);
         self.store_or_split_page((actor, start), &joined);
         true

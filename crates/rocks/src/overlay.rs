@@ -2,6 +2,7 @@
 //! written to RocksDB. It lets the node read its own writes. Only the event loop uses it, so reads
 //! take no lock.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
 
@@ -96,8 +97,10 @@ impl Overlay {
                 .expect("the loop condition has checked it");
             let entries = &mut self.entries[family as usize];
             // Keep the entry if a later batch has written the key again.
-            if entries.get(&key).is_some_and(|(last, _)| *last <= op_seq) {
-                entries.remove(&key);
+            if let Entry::Occupied(entry) = entries.entry(key)
+                && entry.get().0 <= op_seq
+            {
+                entry.remove();
             }
         }
     }
