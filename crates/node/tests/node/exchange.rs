@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use quorate_node::{Input, Limits};
-use quorate_protocol::{MaintenanceRequest, VnodeId};
+use quorate_protocol::{
+    MaintenanceReply, MaintenanceRequest, RangeSummary, TreeRangesRequest, VnodeId,
+};
 use quorate_ring::NodeId;
 use quorate_storage::Family;
 
@@ -335,4 +337,49 @@ fn an_exchange_does_not_restore_an_expired_value() {
     c.run_for(10 * SECOND);
     assert!(c.has_no_record(last, "k"));
     assert!(is_deleted(&c));
+}
+
+/// Returns node 1's summaries of these children of the root.
+fn summarize(c: &mut Cluster, children: &[u64]) -> Vec<RangeSummary> {
+    let request = MaintenanceRequest::Parts(TreeRangesRequest {
+        vnode: c.vnode("key"),
+        ranges: children.iter().map(|child| (child << 56, 1)).collect(),
+        is_routine: false,
+    });
+    c.inject(0, 1, c.maintenance(7, request));
+    let mut summaries = None;
+    for _ in 0..1_000 {
+        c.run_without(MS, |envelope| {
+            if let Some(MaintenanceReply::Parts(parts)) = envelope.as_maintenance_reply() {
+                summaries = Some(parts.clone());
+            }
+            false
+        });
+        if let Some(summaries) = summaries {
+            return summaries;
+        }
+    }
+    panic!("node 1 has not responded");
+}
+
+/// The time slices end within ranges, and some ranges are empty.
+#[test]
+fn adjacent_ranges_have_the_same_summaries_as_single_ones() {
+    let limits = Limits {
+        slice_units: 11,
+        ..no_maintenance()
+    };
+    let PopulatedCluster { mut c, keys, .. } = PopulatedCluster::new(400, limits);
+    let children: Vec<u64> = (200..256).filter(|child| child % 17 != 0).collect();
+    let single: Vec<RangeSummary> = children
+        .iter()
+        .flat_map(|child| summarize(&mut c, &[*child]))
+        .collect();
+    assert!(single.contains(&RangeSummary::Keys(Vec::new())));
+    assert_eq!(summarize(&mut c, &children), single);
+
+    for key in keys.iter().step_by(10) {
+        c.corrupt(1, Family::Trees, key);
+    }
+    assert_eq!(summarize(&mut c, &children), single);
 }

@@ -22,7 +22,7 @@ use crate::replica::merkle::hashes::TreeHashes;
 use crate::replica::rows::corrupt_marks::{Corruption, CorruptionKind};
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::RecordIndexInfo;
-use crate::replica::rows::{KeyRef, unreadable};
+use crate::replica::rows::{Bounds, KeyRef, unreadable};
 use crate::replica::units::{SEEK_UNITS, rejected};
 
 impl<W> Replica<W> {
@@ -196,6 +196,26 @@ impl RangeHashJob {
         }
     }
 
+    /// Groups the remaining ranges, next group first. Adjacent ranges share one scan, because a
+    /// seek often costs more than reading a range's leaves. A cached range forms its own group.
+    fn groups<W>(&self, replica: &Replica<W>) -> impl Iterator<Item = &[Range]> {
+        let needs_scan = |range: &Range| replica.cached_hashes(self.vnode, *range).is_none();
+        self.rest
+            .chunk_by(move |higher, lower| {
+                let is_adjacent = lower.last().checked_add(1) == Some(higher.first());
+                is_adjacent && needs_scan(higher) && needs_scan(lower)
+            })
+            .rev()
+    }
+
+    /// Returns the bounds of the leaves in a group, whose ranges are in descending order.
+    fn group_bounds(&self, group: &[Range]) -> Bounds {
+        Bounds {
+            from: leaves::range_bounds(self.vnode, group[group.len() - 1]).from,
+            to: leaves::range_bounds(self.vnode, group[0]).to,
+        }
+    }
+
     /// The rows that the next time slice reads.
     pub(crate) fn prefetch_targets<W>(
         &self,
@@ -203,11 +223,11 @@ impl RangeHashJob {
         units: usize,
     ) -> Vec<PrefetchTarget> {
         let mut from = self.from.as_deref();
-        let ranges = self.rest.iter().rev().take(units.div_ceil(SEEK_UNITS));
-        ranges
-            .filter_map(|range| {
-                let bounds = leaves::range_bounds(self.vnode, *range).resumed_at(from.take());
-                let needs_scan = replica.cached_hashes(self.vnode, *range).is_none();
+        self.groups(replica)
+            .take(units.div_ceil(SEEK_UNITS))
+            .filter_map(|group| {
+                let bounds = self.group_bounds(group).resumed_at(from.take());
+                let needs_scan = replica.cached_hashes(self.vnode, group[0]).is_none();
                 needs_scan.then(|| leaves::prefetch_targets(bounds, units))
             })
             .collect()
@@ -221,28 +241,35 @@ impl RangeHashJob {
     ) -> Option<ReplicaReply> {
         let mut units = units.max(SEEK_UNITS + 1);
         while units > SEEK_UNITS {
-            let Some(range) = self.rest.last().copied() else {
+            let Some(group) = self.groups(replica).next() else {
                 let parts = MaintenanceReply::Parts(std::mem::take(&mut self.done));
                 return Some(ReplicaReply::Maintenance(Box::new(parts)));
             };
             units -= SEEK_UNITS;
-            if let Some(hashes) = replica.cached_hashes(self.vnode, range) {
+            if let Some(hashes) = replica.cached_hashes(self.vnode, group[0]) {
                 self.from = None;
                 self.found = RangeAccumulator::Keys(Vec::new());
-                self.finish(RangeSummary::Hashes(hashes));
+                self.done.push(RangeSummary::Hashes(hashes));
+                self.rest.pop();
                 continue;
             }
-            let from = self.from.take();
-            let bounds = leaves::range_bounds(self.vnode, range).resumed_at(from.as_deref());
-            let found = &mut self.found;
-            let mut resume_at = None;
+            let ranges_after_group = self.rest.len() - group.len();
+            let bounds = self.group_bounds(group).resumed_at(self.from.as_deref());
+            self.from = None;
             let visited = leaves::visit(replica.storage(), &bounds, |row, digest| {
+                let leaf = Leaf::parse(row);
+                // Advance before pausing, so that the resume position is in the current range.
+                if let Some(leaf) = leaf {
+                    self.advance_to(leaf.position);
+                }
                 if units == 0 {
-                    resume_at = Some(row.to_vec());
+                    self.from = Some(row.to_vec());
                     return ControlFlow::Break(());
                 }
                 units -= 1;
-                found.add_leaf(range, row, digest);
+                if let (Some(leaf), Some(range)) = (leaf, self.rest.last()) {
+                    self.found.add_leaf(*range, leaf, digest);
+                }
                 ControlFlow::Continue(())
             });
             if let Err(error) = visited {
@@ -253,37 +280,47 @@ impl RangeHashJob {
                 self.found = RangeAccumulator::Keys(Vec::new());
                 continue;
             }
-            if resume_at.is_some() {
-                self.from = resume_at;
+            if self.from.is_some() {
                 return None;
             }
-            let summary =
-                match std::mem::replace(&mut self.found, RangeAccumulator::Keys(Vec::new())) {
-                    RangeAccumulator::Keys(keys) => RangeSummary::Keys(keys),
-                    RangeAccumulator::Hashes(hasher) => {
-                        RangeSummary::Hashes(to_wire(hasher.finish()))
-                    }
-                };
-            self.finish(summary);
+            while self.rest.len() > ranges_after_group {
+                self.finish_range();
+            }
         }
         None
     }
 
-    fn finish(&mut self, summary: RangeSummary) {
-        self.done.push(summary);
+    /// Finishes the scanned ranges that end before `position`.
+    fn advance_to(&mut self, position: u64) {
+        while self
+            .rest
+            .last()
+            .is_some_and(|range| range.last() < position)
+        {
+            self.finish_range();
+        }
+    }
+
+    /// Summarizes the leaves of the current range, and continues with the next range.
+    fn finish_range(&mut self) {
+        let found = std::mem::replace(&mut self.found, RangeAccumulator::Keys(Vec::new()));
+        self.done.push(match found {
+            RangeAccumulator::Keys(keys) => RangeSummary::Keys(keys),
+            RangeAccumulator::Hashes(hasher) => RangeSummary::Hashes(to_wire(hasher.finish())),
+        });
         self.rest.pop();
     }
 }
 
 impl RangeAccumulator {
-    pub(crate) fn add_leaf(&mut self, range: Range, row: &[u8], digest: &[u8]) {
-        let (Some(found), Ok(digest)) = (Leaf::parse(row), digest.try_into()) else {
+    fn add_leaf(&mut self, range: Range, entry: Leaf<'_>, digest: &[u8]) {
+        let Ok(digest) = digest.try_into() else {
             return;
         };
-        let KeyRef { bucket, key, .. } = found.at;
+        let KeyRef { bucket, key, .. } = entry.at;
         match self {
             RangeAccumulator::Hashes(hasher) => {
-                hasher.add(found.position, leaf(found.position, &digest))
+                hasher.add(entry.position, leaf(entry.position, &digest))
             }
             RangeAccumulator::Keys(keys) => {
                 keys.push(KeyDigest {
