@@ -52,6 +52,8 @@ pub struct HostStats {
 pub struct PeerLink {
     /// The round-trip time of a packet and its acknowledgement.
     pub round_trip: Duration,
+    /// The lowest measured round-trip time. Unlike `round_trip`, it does not grow with the load.
+    pub round_trip_min: Duration,
     /// Bytes sent per second, averaged over the last few seconds.
     pub bytes_per_second: u64,
     /// The bytes of writes and requests in the send queue, excluding anti-entropy.

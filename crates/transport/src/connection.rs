@@ -517,6 +517,12 @@ impl Sender {
         self.link.quic.rtt()
     }
 
+    /// The lowest round-trip time that QUIC measured on the current path.
+    #[must_use]
+    pub fn min_rtt(&self) -> Duration {
+        self.link.quic.min_rtt()
+    }
+
     /// Number of bytes sent in UDP packets, with retransmissions.
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {

@@ -9,7 +9,7 @@
 //! of the divergent keys in both directions.
 //!
 //! While the peer's records keep superseding the local ones, the initiator *withholds* its records
-//! and only fetches the peer's. It accepts a fetched record only if the peer lacks nothing of the
+//! and only fetches the peer's. It accepts a fetched record only if the peer already has all of the
 //! local one, so that sending it would not have changed the peer's record. Otherwise it sends the
 //! key again, with its record.
 //!
@@ -73,7 +73,7 @@ pub(crate) struct Exchange {
     pub(crate) peer: NodeId,
     pub(crate) began: Time,
     pub(crate) step: ExchangePhase,
-    pub(crate) turn: Turn,
+    pub(crate) permit: Permit,
     /// The replies to the current request, from the local replica and from the peer.
     responses: SmallMap<NodeId, MaintenanceReply>,
     /// Whether this node adopts the dots that the peer had seen, because the vnode is recovering or
@@ -133,8 +133,8 @@ pub(crate) enum ExchangePhase {
     Parts(Vec<Range>),
     /// Waiting for the byte budget before sending records. No request is in flight.
     AwaitsBudget,
-    /// Waiting for a turn. No request is in flight.
-    AwaitsTurn { since: Time },
+    /// Waiting for a permit. No request is in flight.
+    AwaitsPermit { since: Time },
     /// Waiting for a disk prefetch before the next step. No request is in flight.
     Prefetch,
     /// The other replica merges these local records, unless they are withheld, and returns its own.
@@ -155,14 +155,14 @@ pub(crate) enum ExchangePhase {
     MergePage,
 }
 
-/// Whether an exchange may currently run a bulk transfer. See [`super::turns`].
+/// Whether an exchange may currently run a bulk transfer. See [`super::permits`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Turn {
-    /// The exchange has not had a turn yet.
+pub(crate) enum Permit {
+    /// The exchange has not had a permit yet.
     NeverHeld,
     Held,
-    /// The exchange has had a turn, and needs a new one for its next batch.
-    Ended,
+    /// The exchange has had a permit, and needs a new one for its next batch.
+    Released,
 }
 
 /// The progress of a bulk stream, during which the exchange pauses. See [`super::stream`].
@@ -185,7 +185,7 @@ impl Exchange {
             peer,
             began,
             step: ExchangePhase::Root,
-            turn: Turn::NeverHeld,
+            permit: Permit::NeverHeld,
             responses: SmallMap::new(),
             adopts: false,
             seen: None,
@@ -330,7 +330,7 @@ impl AntiEntropy {
                     }
                     if exchange.is_final_sync {
                         exchange.cost.keys += records.len() as u64;
-                        exchange.end_turn();
+                        exchange.release_permit();
                         return self.take_next_step(cx, exchange);
                     }
                     if lacks_most_keys(&sent) {
@@ -384,8 +384,8 @@ impl AntiEntropy {
         }
         exchange.is_routine =
             exchange.is_routine && self.routine.contains((vnode, peer)) && !cx.may_be_behind(vnode);
-        if exchange.needs_turn(cx) {
-            exchange.wait_for_turn(now);
+        if exchange.needs_permit(cx) {
+            exchange.wait_for_permit(now);
             return self.store_exchange(exchange);
         }
         if let Some(stream) = exchange.stream.take() {
@@ -493,7 +493,7 @@ impl AntiEntropy {
             self.send_exchange_request(cx, vnode, peer, request);
             return;
         }
-        exchange.end_turn();
+        exchange.release_permit();
         if !exchange.ranges.is_empty() {
             return self.take_next_step(cx, exchange);
         }

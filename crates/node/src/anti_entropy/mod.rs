@@ -11,19 +11,19 @@
 //!
 //! A node runs many exchanges concurrently, because each needs several round trips, and a
 //! cross-region exchange spends most of its time waiting. All exchanges share one byte budget.
-//! Within a region, only a few of them transfer many keys at a time (`turns`).
+//! Within a region, only a few of them transfer many keys at a time (`permits`).
 
 pub(crate) mod catch_up;
 pub(crate) mod exchange;
 pub(crate) mod final_sync;
 pub(crate) mod on_demand;
+mod permits;
 mod queue;
 pub(crate) mod reconcile;
 mod reconnects;
 pub(crate) mod roots;
 pub(crate) mod routine;
 pub(crate) mod stream;
-mod turns;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -35,7 +35,7 @@ use quorate_ring::NodeId;
 use rand::Rng;
 
 use crate::anti_entropy::catch_up::RegionCatchUpState;
-use crate::anti_entropy::exchange::{Exchange, ExchangePhase, Turn};
+use crate::anti_entropy::exchange::{Exchange, ExchangePhase, Permit};
 use crate::anti_entropy::on_demand::OnDemandRepair;
 use crate::anti_entropy::queue::ExchangeQueue;
 use crate::anti_entropy::reconnects::ReconnectedPairs;
@@ -118,8 +118,8 @@ pub(crate) struct AntiEntropy {
 }
 
 impl Worker for AntiEntropy {
-    fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        let resume_at = self.next_to_resume().map(|_| self.paid_until);
+    fn due_at(&self, cx: &NodeContext) -> Option<Time> {
+        let resume_at = self.next_to_resume(cx).map(|_| self.paid_until);
         let is_full = self.in_progress.len() >= EXCHANGES_MAX;
         let begin_at = (!is_full).then(|| {
             let retry = (!self.retries.is_empty()).then_some(self.retry_at);
@@ -136,7 +136,7 @@ impl Worker for AntiEntropy {
         resume_at.into_iter().chain(begin_at).min()
     }
 
-    /// Continues an exchange that waited for the budget or for a turn, or begins the next one.
+    /// Continues an exchange that waited for the budget or for a permit, or begins the next one.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         // Comparisons are small, so they do not wait for the budget.
@@ -151,11 +151,11 @@ impl Worker for AntiEntropy {
             return self.begin_exchange(cx, pair, true);
         }
         if self.paid_until <= now
-            && let Some(vnode) = self.next_to_resume()
+            && let Some(vnode) = self.next_to_resume(cx)
             && let Some(mut exchange) = self.in_progress.remove(&vnode)
         {
-            if let ExchangePhase::AwaitsTurn { .. } = exchange.step {
-                exchange.turn = Turn::Held;
+            if let ExchangePhase::AwaitsPermit { .. } = exchange.step {
+                exchange.permit = Permit::Held;
             }
             return if cx.is_up(exchange.peer) {
                 self.take_next_step(cx, exchange)
@@ -292,17 +292,17 @@ impl AntiEntropy {
     }
 
     /// Returns the next exchange to resume once the budget allows. On-demand exchanges come first,
-    /// then those that hold a turn, because others wait for it.
-    fn next_to_resume(&self) -> Option<VnodeId> {
+    /// then those that hold a permit, because others wait for it.
+    fn next_to_resume(&self, cx: &NodeContext) -> Option<VnodeId> {
         let waiting = self.in_progress.values().filter(|exchange| {
             matches!(exchange.step, ExchangePhase::AwaitsBudget) && self.may_request(exchange.peer)
         });
         waiting
-            .chain(self.next_awaiting_turn())
+            .chain(self.next_awaiting_permit(cx))
             .min_by_key(|exchange| {
                 (
                     !exchange.demanded,
-                    exchange.turn != Turn::Held,
+                    exchange.permit != Permit::Held,
                     exchange.vnode,
                 )
             })

@@ -104,7 +104,7 @@ impl AntiEntropy {
             return false;
         }
         if records.is_empty() {
-            exchange.end_turn();
+            exchange.release_permit();
             self.take_next_step(cx, exchange);
             return false;
         }
@@ -124,7 +124,9 @@ impl AntiEntropy {
         let vnode = exchange.vnode;
         let is_complete = cx.replica.is_complete(vnode);
         let mut units = units.max(1);
+        // A full backlog pauses the job, whereas a rejected merge would interrupt the exchange.
         while units > 0
+            && cx.replica.check_backlog().is_ok()
             && let Some((sent, record)) = records.pop_front()
         {
             let bucket_key = (sent.bucket, sent.key.clone());

@@ -23,7 +23,7 @@ use quorate_protocol::{
 
 use crate::anti_entropy::AntiEntropy;
 use crate::anti_entropy::exchange::{Exchange, ExchangePhase, StreamState};
-use crate::api::{Event, WorkClass};
+use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::logging::Cause;
@@ -259,8 +259,7 @@ impl AntiEntropy {
                 Cause::abnormal("stream page is out of order"),
             );
         }
-        let job = Job::Merge(WorkClass::Repair, vnode);
-        if let Err(rejection) = cx.add_job(None, Time(u64::MAX), job) {
+        if let Err(rejection) = cx.add_job(None, Time(u64::MAX), Job::MergePage(vnode)) {
             return self.interrupt_exchange(cx, &exchange, rejection.into());
         }
         let sender_keys = page.keys.min(u32::MAX.into());
@@ -314,7 +313,7 @@ impl AntiEntropy {
             return true;
         }
         cx.emit(Event::PageStreamed);
-        exchange.end_turn();
+        exchange.release_permit();
         self.take_next_step(cx, exchange);
         false
     }

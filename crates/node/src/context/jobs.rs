@@ -18,6 +18,7 @@ use crate::api::WorkClass;
 use crate::context::reconcile::ReconcileJob;
 use crate::context::tombstone_count::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
+use crate::replica::Replica;
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::deletion::vnode_cleanup::CleanupJob;
 use crate::replica::merkle::roots::RootHashJob;
@@ -61,8 +62,10 @@ pub(crate) enum Job {
     Reconcile(WorkClass, ReconcileJob),
     /// Returns the next records of a stream.
     Stream(StreamRequest),
-    /// Merges the records or tombstones received in a vnode's exchange or stream.
+    /// Merges the records or tombstones received in a vnode's exchange.
     Merge(WorkClass, VnodeId),
+    /// Merges the page received in a vnode's stream.
+    MergePage(VnodeId),
     /// Lists, confirms or purges tombstones. The request is checked again when it runs.
     Tombstones(WorkClass, Box<(Header, ReplicaRequest)>),
     /// Does one time slice of the scrub.
@@ -88,6 +91,7 @@ impl Job {
             Job::Root(_)
             | Job::Roots(_)
             | Job::Stream(_)
+            | Job::MergePage(_)
             | Job::LoadHashes(_)
             | Job::Rebuild(_) => WorkClass::Repair,
             Job::Parts(class, _)
@@ -146,9 +150,11 @@ pub(crate) struct JobQueue {
 
 impl JobQueue {
     /// Returns when a job can run its next time slice, or `None` while it is waiting for a
-    /// prefetch.
-    fn due_at(&self, queued: &QueuedJob) -> Option<Time> {
-        if queued.prefetch.is_waiting() {
+    /// prefetch, or for the disk to write earlier stream pages.
+    fn due_at(&self, queued: &QueuedJob, replica: &Replica<Waiter>) -> Option<Time> {
+        let awaits_disk =
+            matches!(queued.job, Job::MergePage(_)) && replica.is_stream_backlog_full();
+        if awaits_disk || queued.prefetch.is_waiting() {
             None
         } else if queued.job.is_maintenance() {
             Some(self.backoff_until)
@@ -157,11 +163,14 @@ impl JobQueue {
         }
     }
 
-    /// Returns the class and due time of each job that is not waiting for a prefetch.
-    pub(crate) fn due_times(&self) -> impl Iterator<Item = (WorkClass, Time)> {
+    /// Returns the class and due time of each job that is not waiting for the disk.
+    pub(crate) fn due_times(
+        &self,
+        replica: &Replica<Waiter>,
+    ) -> impl Iterator<Item = (WorkClass, Time)> {
         self.queue
             .iter()
-            .filter_map(|queued| Some((queued.job.class(), self.due_at(queued)?)))
+            .filter_map(|queued| Some((queued.job.class(), self.due_at(queued, replica)?)))
     }
 
     /// Pauses maintenance jobs, because a disk read failed or writes are backlogged.
@@ -180,9 +189,17 @@ impl JobQueue {
     }
 
     /// Takes the first job of a class that is due.
-    pub(crate) fn next_job(&mut self, now: Time, class: WorkClass) -> Option<QueuedJob> {
+    pub(crate) fn next_job(
+        &mut self,
+        now: Time,
+        class: WorkClass,
+        replica: &Replica<Waiter>,
+    ) -> Option<QueuedJob> {
         let index = self.queue.iter().position(|queued| {
-            queued.job.class() == class && self.due_at(queued).is_some_and(|due_at| due_at <= now)
+            queued.job.class() == class
+                && self
+                    .due_at(queued, replica)
+                    .is_some_and(|due_at| due_at <= now)
         })?;
         self.queue.remove(index)
     }
@@ -198,10 +215,11 @@ impl JobQueue {
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
             // Drop the job. A new one will load the hashes of the vnodes that this node holds now.
             Job::LoadHashes(_) => false,
-            // Keep these jobs. A `Merge` job ends by itself when its exchange is interrupted.
+            // Keep these jobs. A merge job ends by itself when its exchange is interrupted.
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(..)
+            | Job::MergePage(_)
             | Job::Tombstones(..)
             | Job::Scrub
             | Job::TrimResidual

@@ -43,7 +43,7 @@ impl Node {
         let cx = &self.cx;
         let workers =
             workers!(self).filter_map(|(class, worker)| Some((class, worker.due_at(cx)?)));
-        let all = workers.chain(cx.jobs.due_times());
+        let all = workers.chain(cx.jobs.due_times(&cx.replica));
         all.map(|(class, due_at)| (class, due_at.max(cx.scheduler.ready_at(class))))
     }
 

@@ -187,7 +187,9 @@ impl Node {
             Job::Parts(_, parts) => parts.prefetch_targets(replica, units),
             Job::Reconcile(_, reconcile) => reconcile.prefetch_targets(cx, units),
             Job::Stream(message) => vec![prefetch::page(message.vnode, &message.from, units)],
-            Job::Merge(_, vnode) => self.anti_entropy.merge_prefetch_targets(cx, *vnode, units),
+            Job::Merge(_, vnode) | Job::MergePage(vnode) => {
+                self.anti_entropy.merge_prefetch_targets(cx, *vnode, units)
+            }
             Job::Tombstones(_, request) => match &request.1 {
                 ReplicaRequest::Maintenance(message) => self.request_prefetch_targets(message),
                 _ => Vec::new(),

@@ -28,7 +28,7 @@ impl Node {
     /// Runs one time slice of the next job of a class, if one is due.
     pub(super) fn run_slice(&mut self, class: WorkClass) {
         let now = self.cx.now;
-        let Some(mut queued) = self.cx.jobs.next_job(now, class) else {
+        let Some(mut queued) = self.cx.jobs.next_job(now, class, &self.cx.replica) else {
             return;
         };
         let backlog_max = self.cx.config.limits.disk_backlog_bytes_max / DELETION_BACKLOG_SHARE;
@@ -54,7 +54,7 @@ impl Node {
         let copies_records = class == WorkClass::BulkScan
             || matches!(
                 queued.job,
-                Job::Stream(_) | Job::Reconcile(..) | Job::Merge(..)
+                Job::Stream(_) | Job::Reconcile(..) | Job::Merge(..) | Job::MergePage(_)
             );
         // After waiting for the disk, a job keeps its full work budget, so that it uses all its
         // prefetched rows.
@@ -81,7 +81,7 @@ impl Node {
                 }
                 reply
             }
-            Job::Merge(_, vnode) => {
+            Job::Merge(_, vnode) | Job::MergePage(vnode) => {
                 if self.anti_entropy.merge_slice(&mut self.cx, *vnode, units) {
                     self.cx.jobs.queue.push_back(queued);
                 }

@@ -10,6 +10,7 @@
 //! jobs and the expiry sweep pause. Other commits continue, because they are either small and rare
 //! (the bucket table) or already wait for the disk (tombstone garbage collection).
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -27,6 +28,32 @@ use crate::time::Time;
 pub(crate) struct CommitBarrier {
     seq: CommitSeq,
     level: DurabilityLevel,
+}
+
+/// Streams may fill 1/`STREAM_BACKLOG_SHARE` of the backlog. A client's write waits for all earlier
+/// commits, and is rejected if the backlog is full.
+const STREAM_BACKLOG_SHARE: usize = 64;
+
+/// Commits that are not written yet.
+#[derive(Default)]
+struct Backlog {
+    /// The size of each commit, in bytes.
+    commits: VecDeque<(CommitSeq, usize)>,
+    /// The total size of `commits`, in bytes.
+    bytes: usize,
+}
+
+impl Backlog {
+    fn add(&mut self, seq: CommitSeq, bytes: usize) {
+        push(&mut self.commits, seq, bytes);
+        self.bytes += bytes;
+    }
+
+    fn remove_up_to(&mut self, written: CommitSeq) {
+        while let Some((_, bytes)) = pop_up_to(&mut self.commits, written) {
+            self.bytes -= bytes;
+        }
+    }
 }
 
 /// Tracks the disk's progress and the replies that wait for it. `W` identifies a waiting request.
@@ -59,10 +86,9 @@ pub(super) struct CommitTracker<W> {
     last_group_commit: Time,
     /// When the next group commit is due, if a reply is waiting for one.
     next_group_commit: Option<Time>,
-    /// The commits that are not written yet, with their sizes in bytes.
-    backlog: VecDeque<(CommitSeq, usize)>,
-    /// The total size of the commits in `backlog`, in bytes.
-    backlog_bytes: usize,
+    backlog: Backlog,
+    /// The part of `backlog` that incoming streams have committed.
+    stream_backlog: Backlog,
     /// The backlog size at which writes are rejected, in bytes.
     backlog_bytes_max: usize,
     /// Why the disk has failed. Once this is set, the replica acknowledges nothing more.
@@ -85,8 +111,8 @@ impl<W> CommitTracker<W> {
             replies_when_synced: BTreeMap::new(),
             last_group_commit: Time::default(),
             next_group_commit: None,
-            backlog: VecDeque::new(),
-            backlog_bytes: 0,
+            backlog: Backlog::default(),
+            stream_backlog: Backlog::default(),
             backlog_bytes_max,
             disk_failure: None,
         }
@@ -151,9 +177,8 @@ impl<W> CommitTracker<W> {
         {
             self.stamps.pop_front();
         }
-        while let Some((_, bytes)) = pop_up_to(&mut self.backlog, durable_up_to.written) {
-            self.backlog_bytes -= bytes;
-        }
+        self.backlog.remove_up_to(durable_up_to.written);
+        self.stream_backlog.remove_up_to(durable_up_to.written);
         while let Some((seq, waiter)) =
             pop_up_to(&mut self.acks_when_written, durable_up_to.written)
         {
@@ -164,8 +189,10 @@ impl<W> CommitTracker<W> {
             notify(waiter, ReplicaReply::Merged { synced: true });
         }
         while let Some((seq, row)) = pop_up_to(&mut self.rows, durable_up_to.written) {
-            if self.unwritten.get(&row) == Some(&seq) {
-                self.unwritten.remove(&row);
+            if let Entry::Occupied(entry) = self.unwritten.entry(row)
+                && *entry.get() == seq
+            {
+                entry.remove();
             }
         }
         while let Some(replies) = self.replies_when_written.first_entry() {
@@ -219,8 +246,7 @@ impl<W> Replica<W> {
         if level == DurabilityLevel::Synced {
             self.commits.last_to_sync = seq;
         }
-        push(&mut self.commits.backlog, seq, bytes);
-        self.commits.backlog_bytes += bytes;
+        self.commits.backlog.add(seq, bytes);
         seq
     }
 
@@ -262,7 +288,7 @@ impl<W> Replica<W> {
     /// Clients and other nodes need not wait for a slow disk, so memory use would otherwise be
     /// unbounded.
     pub(crate) fn check_backlog(&self) -> Result<(), Rejection> {
-        if self.commits.backlog_bytes < self.commits.backlog_bytes_max {
+        if self.commits.backlog.bytes < self.commits.backlog_bytes_max {
             Ok(())
         } else {
             Err(Rejection::Overloaded)
@@ -271,7 +297,18 @@ impl<W> Replica<W> {
 
     /// The size of all commits that are not written yet, in bytes.
     pub(crate) fn backlog_bytes(&self) -> usize {
-        self.commits.backlog_bytes
+        self.commits.backlog.bytes
+    }
+
+    /// Records that the last commit has stored this many bytes of a stream.
+    pub(super) fn add_to_stream_backlog(&mut self, bytes: usize) {
+        self.commits.stream_backlog.add(self.commits.last, bytes);
+    }
+
+    /// Whether incoming streams must wait for the disk. Only their own commits count, so that a
+    /// steady backlog of client writes does not stop them.
+    pub(crate) fn is_stream_backlog_full(&self) -> bool {
+        self.commits.stream_backlog.bytes > self.commits.backlog_bytes_max / STREAM_BACKLOG_SHARE
     }
 
     /// Timestamps the commits made since the last call.
@@ -357,8 +394,8 @@ impl<W> Replica<W> {
         let commits = &mut self.commits;
         commits.disk_failure.get_or_insert(reason);
         commits.stamps.clear();
-        commits.backlog.clear();
-        commits.backlog_bytes = 0;
+        commits.backlog = Backlog::default();
+        commits.stream_backlog = Backlog::default();
         let written = commits.acks_when_written.drain(..);
         let synced = commits.acks_when_synced.drain(..);
         let waiters = written.chain(synced).map(|(_, waiter)| waiter);

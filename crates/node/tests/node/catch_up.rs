@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_node::{HostStats, Limits, PeerLink};
 use quorate_protocol::{KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceRequest, VnodeId};
+use quorate_ring::NodeId;
 
 use crate::harness::*;
 
@@ -73,10 +75,24 @@ fn a_full_node_sends_its_records_to_a_peer_that_is_ahead() {
     );
 }
 
-/// The peer responds to no listing of the large differences, so their turns never end.
 #[test]
-fn bulk_exchanges_take_turns_and_do_not_delay_a_small_one() {
-    let c = &mut Cluster::at_rest(3, no_maintenance());
+fn an_exchange_pauses_while_the_disk_backlog_is_full() {
+    let limits = Limits {
+        disk_backlog_bytes_max: 2_000,
+        ..no_maintenance()
+    };
+    let mut filled = PopulatedCluster::new(100, limits);
+    for i in 0..100 {
+        filled.put(i, &[0, 1]);
+    }
+    filled.c.start_exchanges(2, 0);
+    filled.run_until(|c| c.total("KeyReconciled") == 100);
+    assert_eq!(filled.c.total("ExchangeInterrupted"), 0);
+}
+
+/// Node 2 lacks many keys of each vnode, except for the vnode that has only "key".
+fn with_missing_keys() -> (Cluster, Vec<String>) {
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let small = c.vnode("key");
     let mut keys: Vec<String> = (0..KEYS).map(|i| format!("key-{i}")).collect();
     keys.retain(|key| c.vnode(key) != small);
@@ -84,6 +100,12 @@ fn bulk_exchanges_take_turns_and_do_not_delay_a_small_one() {
     for (counter, key) in (1..).zip(&keys) {
         c.store_record(0, key, &record_with(&[(foreign_dot(counter), "v")], &[]));
     }
+    (c, keys)
+}
+
+/// Returns how many exchanges of node 2 begin to list many keys. Node 0 does not receive these
+/// requests, so the exchanges keep their permits.
+fn count_bulk_exchanges(c: &mut Cluster) -> usize {
     let mut listing: BTreeSet<VnodeId> = BTreeSet::new();
     c.start_exchanges(2, 0);
     c.run_without(SECOND, |envelope| match envelope.as_maintenance() {
@@ -93,8 +115,30 @@ fn bulk_exchanges_take_turns_and_do_not_delay_a_small_one() {
         }
         _ => false,
     });
-    assert_eq!(listing.len(), 3);
+    listing.len()
+}
+
+#[test]
+fn bulk_exchanges_are_limited_and_do_not_delay_a_small_one() {
+    let (mut c, keys) = with_missing_keys();
+    assert_eq!(count_bulk_exchanges(&mut c), 3);
     assert!(!c.has_no_record(2, "key"));
     c.run_for(3 * SECOND);
     assert!(keys.iter().all(|key| !c.has_no_record(2, key)));
+}
+
+#[test]
+fn a_long_round_trip_allows_more_bulk_exchanges() {
+    let (mut c, _) = with_missing_keys();
+    let link = PeerLink {
+        round_trip: 100 * MS,
+        round_trip_min: 8 * MS,
+        ..PeerLink::default()
+    };
+    let host_stats = HostStats {
+        links: [(NodeId(0), link)].into(),
+        ..HostStats::default()
+    };
+    c.report(2, host_stats);
+    assert_eq!(count_bulk_exchanges(&mut c), 5);
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
+use quorate_node::Limits;
 use quorate_protocol::{
     BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, MaintenanceTask, Message,
     ReplicaReply, RequestId, RootRequest, StreamPage, StreamRequest,
@@ -61,6 +62,32 @@ fn a_stream_continues_after_a_crash() {
     filled.assert_equal();
     assert_eq!(filled.c.event_count(2, "PageStreamed"), 6);
     assert_eq!(filled.c.total("KeyReconciled"), 0);
+}
+
+/// The remaining pages are several times larger than the disk backlog.
+#[test]
+fn a_stream_pauses_for_a_slow_disk_and_leaves_room_for_client_writes() {
+    let limits = Limits {
+        disk_backlog_bytes_max: 200_000,
+        ..no_maintenance()
+    };
+    let mut filled = PopulatedCluster::new(KEYS, limits);
+    filled.lose_disk();
+    let c = &mut filled.c;
+    for _ in 0..1_000 {
+        c.run_for(SECOND / 200);
+        if c.event_count(2, "PageStreamed") > 0 {
+            break;
+        }
+    }
+    assert_eq!(c.event_count(2, "PageStreamed"), 1);
+    let interrupted = c.total("ExchangeInterrupted");
+    c.run_without_disk(SECOND, 2);
+    assert!(c.nodes[2].disk_backlog_bytes() < 100_000);
+    assert_eq!(c.total("ExchangeInterrupted"), interrupted);
+    c.store(0, put("new", "value").with(w(3)));
+    filled.recover();
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 6);
 }
 
 /// Rule R2: the stream has passed the key, and node 2 misses the write itself.

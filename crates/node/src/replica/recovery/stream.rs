@@ -68,7 +68,9 @@ impl<W> Replica<W> {
         });
         if let Some(last) = records[..merged].last() {
             meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), &mut changes.batch);
+            let backlog_before = self.backlog_bytes();
             self.commit_merged(id, changes, MergeSource::Replica);
+            self.add_to_stream_backlog(self.backlog_bytes() - backlog_before);
         }
         result
     }

@@ -67,6 +67,15 @@ impl Cluster {
         self.settle_without(&mut is_held);
     }
 
+    /// Like [`Cluster::run_for`], but does not sync the disk of node `slow`.
+    pub(crate) fn run_without_disk(&mut self, time: Duration, slow: usize) {
+        let until = self.now.after(time);
+        while self.now < until {
+            self.settle_without_disk(slow);
+            self.pass(STEP);
+        }
+    }
+
     /// Like [`Cluster::run_for`], but some messages take `delay`, as over a slow link.
     pub(crate) fn run_with_delay(
         &mut self,

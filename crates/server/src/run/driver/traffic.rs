@@ -50,11 +50,14 @@ impl Driver {
             sent.insert(*id, total);
             *bytes.entry(node).or_default() += total.saturating_sub(before);
             let round_trip = link.sender.rtt();
+            let round_trip_min = link.sender.min_rtt();
             let peer = links.entry(node).or_insert(PeerLink {
                 round_trip,
+                round_trip_min,
                 ..PeerLink::default()
             });
             peer.round_trip = peer.round_trip.min(round_trip);
+            peer.round_trip_min = peer.round_trip_min.min(round_trip_min);
             let queued = link.sender.unsent() + link.sender.queued_with_priority(Priority::Lowest);
             peer.queued_bytes += queued as u64;
             peer.has_dropped |= self.traffic.overflowed.contains(id);
