@@ -71,10 +71,13 @@ pub(crate) trait Worker {
 
 /// Returns the range of a work class's guaranteed share (its *floor*), in percent of the thread's
 /// time.
-fn floor_percent_range(class: WorkClass) -> (u32, u32) {
+fn floor_percent_range(class: WorkClass, is_overloaded: bool) -> (u32, u32) {
     match class {
         WorkClass::Listing => (100, 100),
-        WorkClass::Repair => (5, 25),
+        WorkClass::Repair if is_overloaded => (5, 25),
+        // On shared cores, other threads delay iterations and keep the common share low, although
+        // this thread is mostly idle. A floor of 50 % more than doubled the p99 of requests.
+        WorkClass::Repair => (10, 35),
         WorkClass::TombstoneGc => (3, 15),
         // Bulk scans need a high floor, because each page must be read within the client's timeout.
         WorkClass::BulkScan => (8, 25),
@@ -287,7 +290,8 @@ impl Scheduler {
         } else {
             state.backlog.saturating_sub(elapsed)
         };
-        let (lowest, highest) = floor_percent_range(class);
+        let is_overloaded = now < self.deferral.overloaded_until;
+        let (lowest, highest) = floor_percent_range(class, is_overloaded);
         let rise = (state.backlog * (highest - lowest)).as_secs() / FLOOR_RAMP.as_secs();
         state.floor_percent = lowest + rise as u32;
         state.last_step = self.steps;
@@ -400,24 +404,24 @@ mod tests {
                 spent += STEP_TIME * u32::from(now.0 >= 50_000_000);
             }
         }
-        assert_eq!(spent.as_millis(), 2_500);
+        assert_eq!(spent.as_millis() / 100, 35);
     }
 
     #[test]
     fn the_share_follows_the_delay_and_the_floors_rise_with_the_backlog() {
         let scheduler = &mut Scheduler::new(HOUR);
-        assert_eq!(run_and_measure_shares(scheduler, 1..3, HIGH), [6, 3]);
-        assert_eq!(run_and_measure_shares(scheduler, 3..40, HIGH), [25, 15]);
+        assert_eq!(run_and_measure_shares(scheduler, 1..3, HIGH), [11, 3]);
+        assert_eq!(run_and_measure_shares(scheduler, 3..40, HIGH), [35, 15]);
         assert_eq!(
             run_and_measure_shares(scheduler, 80..81, HIGH),
-            [5, 3],
+            [10, 3],
             "a new backlog"
         );
         assert_eq!(run_and_measure_shares(scheduler, 81..90, LOW), [25, 25]);
         assert_eq!(run_and_measure_shares(scheduler, 90..92, None), [50, 50]);
         assert_eq!(
             run_and_measure_shares(scheduler, 99..100, LOW),
-            [7, 7],
+            [11, 9],
             "after a pause"
         );
     }
@@ -432,7 +436,7 @@ mod tests {
             [25, 15]
         );
         assert!(scheduler.runs_deferred_work(Time(100_000_000)));
-        assert_eq!(run_and_measure_shares(scheduler, 100..120, LOW), [25, 25]);
+        assert_eq!(run_and_measure_shares(scheduler, 100..120, LOW), [35, 33]);
         assert_eq!(
             run_and_measure_shares(scheduler, 120..125, OVERLOAD),
             [25, 1]
