@@ -56,6 +56,7 @@ mod outages;
 mod oversized_values;
 mod partitions;
 mod policy;
+mod rebuild;
 mod recovery_guide;
 mod redis;
 mod redis_channels;
