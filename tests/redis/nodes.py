@@ -55,6 +55,8 @@ class Nodes:
         self.binary = binary
         self.environment = ENVIRONMENT | (settings or {})
         self.options = options
+        # Additional options for single nodes.
+        self.node_options = {}
         self.processes = {}
         self.temporary = tempfile.TemporaryDirectory(prefix="quorate-redis-")
         self.dir = Path(self.temporary.name)
@@ -83,7 +85,8 @@ class Nodes:
     def start(self, node):
         config = self.dir / f"cluster/node-{node + 1}.toml"
         listen = ["--redis-listen", f"127.0.0.1:{self.redis_ports[node]}"]
-        self.spawn(node, f"node-{node + 1}", "server", "--config", config, *listen, *self.options)
+        options = [*listen, *self.options, *self.node_options.get(node, [])]
+        self.spawn(node, f"node-{node + 1}", "server", "--config", config, *options)
 
     def spawn(self, key, name, *arguments):
         with open(self.dir / f"{name}.log", "ab") as log:
