@@ -165,6 +165,9 @@ install_cargo_tool() {
         --target-dir "$dir/build" "$1@$2" "${@:3}"
 }
 
+# Prints the path that llvm-profdata has if rustup's llvm-tools component is installed.
+rustup_profdata() { echo "$(dirname "$(rustc --print target-libdir)")/bin/llvm-profdata"; }
+
 # The Rust client, and the other crates of this workspace that it needs.
 client_crates() {
     cargo tree --package quorate-client --edges normal --prefix none --locked |

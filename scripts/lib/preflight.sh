@@ -26,6 +26,8 @@ find_obstacles() {
     # Debian 12 has no packages of these programs.
     has micromamba || skip "needs micromamba" \
         lint/actionlint redis/valkey cross kubernetes dependencies advisories
+    has micromamba || [ -x "${LLVM_PROFDATA:-$(rustup_profdata)}" ] ||
+        skip "needs micromamba or rustup's llvm-tools" package install clients kubernetes
     if [ -z "$(last_release)" ] && compgen -G 'tests/releases/[0-9]*' >/dev/null &&
         [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
         skip "needs the full git history" update compatibility

@@ -42,7 +42,7 @@ stop_jobs_on_exit
 record() { sed -i '$d' "$results/$1" && echo "${*:2}" >>"$results/$1"; }
 
 run() {
-    local step log start result step_pid tail_pid
+    local step log start result limit step_pid tail_pid
     for step; do
         will_run "$step" || continue
         [ "$(source_tree)" = "$tree" ] || { note "The source tree has changed."; return; }
@@ -50,7 +50,9 @@ run() {
         log=$(mktemp "$results/$step.XXXX.log") start=$SECONDS result=passed
         record "$step" INTERRUPTED 0 "$log"
         [[ " ${!skipped[*]}" != *" $step/"* ]] || result=partly-skipped
-        timeout --kill-after 30 "${STEP_TIMEOUT:-60m}" scripts/lib/step "$step" "$results" \
+        # The package step compiles the binary twice.
+        if [ "$step" = package ]; then limit=120m; else limit=60m; fi
+        timeout --kill-after 30 "${STEP_TIMEOUT:-$limit}" scripts/lib/step "$step" "$results" \
             </dev/null &>"$log" 9>&- &
         step_pid=$! pids=("-$!") # `timeout` gives the step its own process group.
         tail --follow --lines +1 --sleep-interval 0.02 --pid $step_pid "$log" &
