@@ -147,7 +147,7 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
         let text = response.and_then(|mut response| response.body_mut().read_to_string());
         text.unwrap_or_default()
     };
-    let has_noticed = || why().contains("moved or unmounted");
+    let has_noticed = || why().contains("replaced or unmounted");
     assert!(wait_until(SOON, has_noticed), "{}", why());
     // Every put needs the acknowledgement of node 2.
     assert_ne!(put(&cluster, "after"), 204);

@@ -1,4 +1,4 @@
-//! Notices when the files of an open database are deleted, truncated, moved or unmounted.
+//! Notices when the files of an open database are deleted, truncated, replaced or unmounted.
 //!
 //! Writes and syncs to such a file still succeed, but the next start would not find their data.
 //! A flush repairs a damaged WAL file, because the memtables still hold all of its data.
@@ -61,7 +61,7 @@ impl LiveFiles {
         // Ignore I/O errors, which may be transient. If they persist, a write reports them.
         if let Ok(Some(damage)) = self.find_irreparable_damage(db) {
             return Err(format!(
-                "database files were deleted, truncated, moved or unmounted while the node was \
+                "database files were deleted, truncated, replaced or unmounted while the node was \
                  running: {damage}; restore them and restart, or move the data directory aside \
                  and restart to rebuild from other replicas"
             ));
@@ -70,8 +70,8 @@ impl LiveFiles {
             flush_all(db).map_err(rocksdb::Error::into_string)?;
             tracing::error!(
                 file = %wal.display(),
-                "write-ahead log was deleted or truncated, and its data was saved from memory; \
-                 exclude the data directory from log rotation and cleanup"
+                "write-ahead log was deleted, truncated or replaced, and its data was saved from \
+                 memory; exclude the data directory from log rotation and cleanup"
             );
         }
         Ok(())
@@ -153,19 +153,25 @@ impl LiveFiles {
 /// writer keeps its offset, and its next write fills the gap with zeros.
 #[derive(Debug, Default)]
 struct Tail {
+    /// The file's inode. If a copy replaces the file, the writer keeps appending to the original.
+    inode: Option<u64>,
     offset: u64,
     bytes: Vec<u8>,
 }
 
 impl Tail {
-    /// Advances to the file's current end. Returns false if the previous tail is missing or has
-    /// changed.
+    /// Advances to the file's current end. Returns false if the file was replaced, or if the
+    /// previous tail is missing or has changed.
     fn advance(&mut self, path: &Path) -> io::Result<bool> {
         let file = match File::open(path) {
             Err(error) if is_missing(&error) => return Ok(false),
             result => result?,
         };
-        let length = file.metadata()?.len();
+        let metadata = file.metadata()?;
+        if self.inode.is_some_and(|inode| inode != metadata.ino()) {
+            return Ok(false);
+        }
+        let length = metadata.len();
         let offset = length.saturating_sub(TAIL_BYTES);
         let bytes = read_at(&file, offset, (length - offset) as usize)?;
         if read_at(&file, self.offset, self.bytes.len())? != self.bytes {
@@ -175,7 +181,11 @@ impl Tail {
         if read_at(&file, 0, HEADER_BYTES)? == [0; HEADER_BYTES] {
             return Ok(false);
         }
-        *self = Self { offset, bytes };
+        *self = Self {
+            inode: Some(metadata.ino()),
+            offset,
+            bytes,
+        };
         Ok(true)
     }
 }

@@ -514,7 +514,7 @@ fn an_engine_whose_files_were_deleted_acknowledges_nothing() {
             let CommitEvent::DiskFailed(reason) = next_event(&events) else {
                 panic!("the engine has not noticed that its directory is {what}");
             };
-            assert!(reason.contains("moved or unmounted"), "{reason}");
+            assert!(reason.contains("replaced or unmounted"), "{reason}");
             put(&mut rocks, "after", "2", DurabilityLevel::Synced);
             assert!(rocks.close().is_err(), "{what}");
             assert!(events.try_recv().is_err(), "{what}");

@@ -378,6 +378,31 @@ fn wal_truncated_while_running_is_repaired_or_reported() {
     assert_eq!(writer.crash_image().open_after(|_| ()), Outcome::Intact);
 }
 
+/// Replaces a file by an identical copy, as `rsync` and `sed -i` do.
+fn replace_by_copy(file: &Path) {
+    let temporary = file.with_file_name("copy");
+    fs::copy(file, &temporary).unwrap();
+    fs::rename(temporary, file).unwrap();
+}
+
+#[test]
+fn wal_replaced_by_a_copy_is_repaired() {
+    let mut writer = Writer::new(Durability::Fsync);
+    replace_by_copy(&newest(writer.dir.path(), ".log"));
+    writer.write(2).unwrap();
+    writer.tick(1).unwrap();
+    writer.write(2).unwrap();
+    assert_eq!(writer.crash_image().open_after(|_| ()), Outcome::Intact);
+}
+
+#[test]
+fn manifest_replaced_by_a_copy_fails_the_disk() {
+    let mut writer = Writer::new(Durability::Fsync);
+    replace_by_copy(&newest(writer.dir.path(), "MANIFEST"));
+    let reason = writer.tick(2).unwrap_err();
+    assert!(reason.contains("MANIFEST"), "{reason}");
+}
+
 /// RocksDB alone would hang on some of these types.
 #[test]
 fn every_flipped_bit_in_a_fragment_type_is_reported() {
