@@ -167,7 +167,8 @@ struct UpdateOptionArgs {
     #[arg(long)]
     context: Option<Context>,
 
-    /// Operation id for deduplicating counter retries [default: generated]
+    /// Operation id for deduplicating counter retries. The key keeps it for a day, within a 4 MiB
+    /// limit, so omit it for frequent increments [default: generated, kept for two minutes]
     #[arg(long, value_name = "ID")]
     op_id: Option<String>,
 

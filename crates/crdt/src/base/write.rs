@@ -319,8 +319,8 @@ pub enum WriteError {
     },
     /// The unexpired operation ids exceed [`Limits::id_bytes_max`].
     #[error(
-        "too many recent operation ids: {size} bytes (limit {limit}); combine increments into \
-         fewer operations"
+        "too many recent operation ids: {size} bytes (limit {limit}), kept for two minutes, or a \
+         day if marked as retries; send fewer operations, and mark only repeats"
     )]
     TooManyIds {
         /// The size of the ids, in bytes.

@@ -15,7 +15,7 @@ use crate::base::write::{Limits, NextDot, OperationBatch, SyncState, WriteContex
 use crate::datatypes::increment::{Increment, build_increment_delta};
 use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
 use crate::datatypes::limits::{
-    Entry, check_totals, check_visible_size, expired_chunks, try_fit_operation_ids,
+    Entry, VisibleSize, check_totals, check_visible_size, expired_chunks, try_fit_operation_ids,
 };
 use crate::datatypes::obsolete::removals_over_budget;
 use crate::datatypes::targets::{covers, normalize_prefixes};
@@ -30,9 +30,10 @@ const JOINED_MS: u64 = 3_600_000;
 /// reset and never expire.
 const JOINED_BYTES_MAX: usize = 256;
 
-/// The limit for the field paths of one removal, in bytes. A deferred removal repeats the path for
-/// each target, so a small request could otherwise store more than a frame holds.
-const REMOVED_PATH_BYTES_MAX: usize = 4 << 20;
+/// The limit for the field paths that one write adds, and for those that it removes, in bytes. A
+/// request names a path once, but each item and each target of a deferred removal repeats it. A
+/// small request could otherwise allocate hundreds of megabytes, or store more than a frame holds.
+const PATH_BYTES_MAX: usize = 4 << 20;
 
 impl<'a> WriteContext<'a> {
     /// Returns the live values of the local record and the pre-read result, without duplicates.
@@ -97,6 +98,7 @@ pub(crate) fn change_items(
             return Err(WriteError::TooOld { age_s });
         }
     }
+    check_added_paths(operations, &view, limits)?;
     let mut plan = ChangePlan::build(kind, operations)?;
     let mut removed = DotSet::new();
     plan.remove_superseded(&view, &mut removed);
@@ -193,9 +195,57 @@ pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
         .any(|(_, chunk)| chunk.contains(id.key))
 }
 
+/// Rejects additions whose field paths alone are far larger than the value may become, before
+/// [`ChangePlan`] copies the paths. An oversized value may be restored, or rewritten at its size.
+fn check_added_paths(
+    operations: &OperationBatch,
+    view: &View<'_>,
+    limits: Limits,
+) -> Result<(), WriteError> {
+    let size = added_path_bytes(operations);
+    let limit = limits.bytes_max;
+    if size > PATH_BYTES_MAX.max(limit)
+        && size > VisibleSize::after_write(view, &DotSet::new(), &[]).bytes
+    {
+        return Err(WriteError::TooLarge { size, limit });
+    }
+    Ok(())
+}
+
+/// Returns the size of the field names in the paths of all items that the operations add.
+fn added_path_bytes(operations: &OperationBatch) -> usize {
+    operations
+        .operations
+        .iter()
+        .map(|operation| added_path_bytes_below(operation, 0))
+        .sum()
+}
+
+/// Like [`added_path_bytes`], for one operation on a field whose path has `path_bytes` bytes.
+fn added_path_bytes_below(operation: &Operation, path_bytes: usize) -> usize {
+    match operation {
+        Operation::Update { update, .. } => update
+            .iter()
+            .map(|(field, inner)| added_path_bytes_below(inner, path_bytes + field.name().len()))
+            .sum(),
+        Operation::Change { add, .. } => {
+            let distinct: BTreeSet<&String> = add.iter().collect();
+            distinct.len() * path_bytes
+        }
+        Operation::Increment(_)
+        | Operation::BoundedIncrement { .. }
+        | Operation::Assign(_)
+        | Operation::Flag(true) => path_bytes,
+        Operation::Flag(false) | Operation::Delete | Operation::Redis(_) => 0,
+    }
+}
+
 /// The payload prefixes of the items that the operations replace or increment. `None` if the
-/// operations are invalid, or remove anything.
+/// operations are invalid, remove anything, or add more than [`PATH_BYTES_MAX`] of field paths.
 pub(crate) fn updated_prefixes(kind: Kind, operations: &OperationBatch) -> Option<Vec<Bytes>> {
+    if added_path_bytes(operations) > PATH_BYTES_MAX {
+        return None;
+    }
     let plan = ChangePlan::build(kind, operations)
         .ok()
         .filter(|plan| plan.removed.is_empty())?;
@@ -259,8 +309,11 @@ impl<'o> ChangePlan<'o> {
                     return Err(WriteError::Contradiction(conflict.clone()));
                 }
                 let element = |text: &String| place.payload(&ItemPayload::Element(text));
-                self.payloads.extend(add.iter().map(element));
-                self.replaced.extend(add.iter().map(element));
+                for text in added {
+                    let payload = element(text);
+                    self.payloads.insert(payload.clone());
+                    self.replaced.push(payload);
+                }
                 for text in remove {
                     self.add_removal(place, element(text))?;
                 }
@@ -356,8 +409,8 @@ impl<'o> ChangePlan<'o> {
 
     fn add_removal(&mut self, place: &ItemPath, prefix: Bytes) -> Result<(), WriteError> {
         self.removed_path_bytes += place.bytes().len();
-        if self.removed_path_bytes > REMOVED_PATH_BYTES_MAX {
-            let limit = REMOVED_PATH_BYTES_MAX;
+        if self.removed_path_bytes > PATH_BYTES_MAX {
+            let limit = PATH_BYTES_MAX;
             return Err(WriteError::RemovalTooLarge { limit });
         }
         self.removed.push(prefix);
@@ -496,5 +549,34 @@ impl<'o> ChangePlan<'o> {
             check_totals(view, limits.totals_bytes_max)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the size of the prefixes for `elements` additions to a set with a long name.
+    fn prefix_bytes(elements: impl Iterator<Item = usize>) -> Option<usize> {
+        let field = Field::new(&"x".repeat(1_000), Kind::Set).unwrap();
+        let addition = Operation::Change {
+            add: elements.map(|element| element.to_string()).collect(),
+            remove: Vec::new(),
+        };
+        let operations = OperationBatch {
+            operations: vec![Operation::Update {
+                update: [(field, addition)].into(),
+                remove: Vec::new(),
+            }],
+            ..OperationBatch::default()
+        };
+        let prefixes = updated_prefixes(Kind::Map, &operations)?;
+        Some(prefixes.iter().map(Bytes::len).sum())
+    }
+
+    #[test]
+    fn index_lookups_copy_a_bounded_size_of_field_paths() {
+        assert!(prefix_bytes(0..1_000).is_some_and(|bytes| bytes < PATH_BYTES_MAX));
+        assert_eq!(prefix_bytes(0..10_000), None);
     }
 }

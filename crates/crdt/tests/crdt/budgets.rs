@@ -208,3 +208,67 @@ fn a_small_request_cannot_store_a_huge_removal() {
     let result = update(&mut Replica::new(0), &write, START_MS);
     assert!(matches!(result, Err(WriteError::RemovalTooLarge { .. })));
 }
+
+/// The size of the field names in the path of [`deeply_nested`].
+const NESTED_PATH_BYTES: usize = 7_000;
+
+fn deeply_nested(operation: Operation) -> Write {
+    let outer = format!("{}_map", "x".repeat(1_000));
+    plain(at(&[outer.as_str(); 7], operation))
+}
+
+fn add_to_set(elements: impl Iterator<Item = usize>) -> Operation {
+    let addition = Operation::Change {
+        add: elements.map(|element| element.to_string()).collect(),
+        remove: Vec::new(),
+    };
+    at(&["s_set"], addition)
+}
+
+/// The item limit is checked on the copies, so it would report `TooMany` for these writes.
+#[test]
+fn additions_with_huge_field_paths_are_rejected_before_the_paths_are_copied() {
+    const COUNT: usize = 19_900;
+    let fields = |kind: &str, operation: Operation| Operation::Update {
+        update: (0..COUNT)
+            .map(|n| (format!("{n:05}_{kind}").parse().unwrap(), operation.clone()))
+            .collect(),
+        remove: Vec::new(),
+    };
+    for (operation, name_bytes) in [
+        (add_to_set(0..COUNT), 1),
+        (fields("counter", Operation::Increment(1)), 5),
+        (fields("register", Operation::Assign("v".to_owned())), 5),
+        (fields("flag", Operation::Flag(true)), 5),
+    ] {
+        assert_eq!(
+            update(&mut Replica::new(0), &deeply_nested(operation), START_MS),
+            Err(WriteError::TooLarge {
+                size: COUNT * (NESTED_PATH_BYTES + name_bytes),
+                limit: 1 << 20,
+            })
+        );
+    }
+}
+
+#[test]
+fn a_repeated_element_counts_once_toward_the_field_path_limit() {
+    let write = deeply_nested(add_to_set(std::iter::repeat_n(7, 19_900)));
+    let delta = update(&mut Replica::new(0), &write, START_MS).unwrap();
+    assert_eq!(delta.live().len(), 1);
+}
+
+#[test]
+fn a_value_with_huge_field_paths_can_be_restored_and_rewritten() {
+    let write = deeply_nested(add_to_set(0..700));
+    let mut replica = Replica::new(0);
+    let ordinary = replica.limits;
+    let rejected = update(&mut replica, &write, START_MS);
+    assert!(matches!(rejected, Err(WriteError::TooLarge { .. })));
+
+    replica.limits = ordinary.for_oversized_restore();
+    update(&mut replica, &write, START_MS).unwrap();
+    replica.limits = ordinary;
+    update(&mut replica, &write, START_MS).unwrap();
+    assert_eq!(replica.record.live().len(), 700);
+}
