@@ -71,8 +71,8 @@ pub struct MaintenanceStatus {
     pub corrupt_keys: u64,
     /// The number of partitions that are recovering from possible data loss and serve no reads.
     pub recovering: u64,
-    /// The number of partitions that may still lack writes missed during a restart or a network
-    /// partition, in all keyspaces.
+    /// The number of partitions that may still lack writes missed during a restart, a network
+    /// partition, a full disk or an overload, in all keyspaces.
     pub catching_up: u64,
     /// The number of partitions that the node has to bootstrap for the new layout, in all
     /// keyspaces. 0 if no layout change is in progress.

@@ -275,7 +275,7 @@ impl AntiEntropy {
             || self.catch_up.as_ref().is_some_and(|c| c.includes(is_peer))
     }
 
-    /// The number of vnodes that may still lack writes from a restart or a network partition.
+    /// The number of vnodes that may still lack writes after an outage, a full disk or overload.
     pub(crate) fn vnodes_catching_up(&self, cx: &NodeContext) -> usize {
         self.reconnected.vnodes_catching_up(cx)
     }

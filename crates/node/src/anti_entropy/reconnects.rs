@@ -1,5 +1,6 @@
 //! Tracks the comparisons that follow a reconnect, so that the status report can show when a
-//! restarted or partitioned node has caught up. No replication decision depends on this.
+//! restarted or partitioned node has caught up. The same rule applies after a full disk or an
+//! overload, which `ReplicaFreshness` tracks. No replication decision depends on this.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,7 @@ impl ReconnectedPairs {
 
     /// The number of vnodes that may still lack writes. Recovering vnodes are reported separately.
     pub(crate) fn vnodes_catching_up(&self, cx: &NodeContext) -> usize {
-        if self.0.is_empty() {
+        if self.0.is_empty() && !cx.freshness.has_fallen_behind() {
             return 0;
         }
         cx.vnodes_in_use()
@@ -54,7 +55,7 @@ impl ReconnectedPairs {
             if peer == cx.config.me || !cx.is_up(peer) || cx.is_new_on(vnode, peer) {
                 continue;
             }
-            let is_pending = self.0.contains(&(vnode, peer));
+            let is_pending = self.0.contains(&(vnode, peer)) || cx.freshness.is_behind(vnode, peer);
             if !cx.is_in_own_region(peer) {
                 *is_region_pending.entry(cx.region_of(peer)).or_insert(true) &= is_pending;
             } else if is_pending {

@@ -6,12 +6,18 @@
 //! is current until it has completed new exchanges.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_protocol::VnodeId;
 use quorate_ring::NodeId;
 
 use crate::small_map::SmallMap;
 use crate::time::Time;
+
+/// An overloaded node has fallen behind once it sheds this many merges within [`SHED_WINDOW`].
+/// Routine anti-entropy repairs fewer without a warning, so that a busy cluster can be healthy.
+const SHED_MERGES_MAX: u32 = 100;
+const SHED_WINDOW: Duration = Duration::from_secs(10);
 
 /// The completed exchanges and possibly missed writes of all vnodes on this node.
 #[derive(Debug, Default)]
@@ -31,6 +37,12 @@ pub(crate) struct ReplicaFreshness {
     /// When this node last resumed from a stall. Its peers may have accepted writes without it, and
     /// requests may arrive before it notices that its connections were closed.
     resumed_at: Option<Time>,
+    /// When this node last missed writes in bulk, because its disk was full or it was overloaded.
+    /// Only the status report uses this.
+    fell_behind_at: Option<Time>,
+    /// The number of merges that this node has shed since `shed_window_start`.
+    shed_merges: u32,
+    shed_window_start: Time,
 }
 
 impl ReplicaFreshness {
@@ -44,6 +56,18 @@ impl ReplicaFreshness {
     ) -> bool {
         let missed_at = self.missed_writes_at.get(&vnode).copied();
         self.last_equal_at(vnode, peer) >= peer_up_since.max(missed_at).max(self.resumed_at)
+    }
+
+    /// Whether this node has missed writes in bulk since it started.
+    pub(crate) fn has_fallen_behind(&self) -> bool {
+        self.fell_behind_at.is_some()
+    }
+
+    /// Whether `vnode` had missed writes when this node last fell behind, and has not been compared
+    /// with `peer` since. Writes that it misses later do not prolong this state.
+    pub(crate) fn is_behind(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        let missed_at = self.missed_writes_at.get(&vnode).copied();
+        self.last_equal_at(vnode, peer) < missed_at.min(self.fell_behind_at)
     }
 
     /// Returns the start of the latest completed comparison of `vnode` with `peer`.
@@ -93,6 +117,23 @@ impl ReplicaFreshness {
     /// Records that `vnode` may lack writes from before `now`.
     pub(crate) fn record_missed_writes(&mut self, vnode: VnodeId, now: Time) {
         self.missed_writes_at.insert(vnode, now);
+    }
+
+    /// Records that this node has missed writes in bulk until `now`.
+    pub(super) fn record_fell_behind(&mut self, now: Time) {
+        self.fell_behind_at = Some(now);
+    }
+
+    /// Counts a merge that this node rejected or dropped because it was overloaded.
+    pub(super) fn count_shed_merge(&mut self, now: Time) {
+        if self.shed_merges == 0 || now.since(self.shed_window_start) >= SHED_WINDOW {
+            self.shed_window_start = now;
+            self.shed_merges = 0;
+        }
+        self.shed_merges += 1;
+        if self.shed_merges >= SHED_MERGES_MAX {
+            self.record_fell_behind(now);
+        }
     }
 
     /// Records the end of a stall. Every vnode may lack writes from before `now`.

@@ -34,10 +34,23 @@ impl NodeContext {
             None => self.replica.merge(merge),
             Some(target) => self.replica.store_hint(target, merge, limit),
         };
-        if let Err(Rejection::Overloaded | Rejection::DiskFull { .. }) = merged {
-            self.record_rejected_merge(merge);
+        match merged {
+            Err(Rejection::Overloaded) => self.record_shed_merge(merge),
+            Err(Rejection::DiskFull { .. }) if merge.hint_for.is_none() => {
+                self.record_rejected_merge(merge);
+                self.freshness.record_fell_behind(self.now);
+            }
+            _ => {}
         }
         merged
+    }
+
+    /// Records that this node rejected or dropped a merge because it was overloaded.
+    pub(crate) fn record_shed_merge(&mut self, merge: &MergeRequest) {
+        self.record_rejected_merge(merge);
+        if merge.hint_for.is_none() {
+            self.freshness.count_shed_merge(self.now);
+        }
     }
 
     /// Records that this node rejected or dropped a merge, which leaves its replica behind (rule

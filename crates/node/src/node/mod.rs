@@ -227,7 +227,7 @@ impl Node {
                     });
             }
             Input::Message(from, message) => self.on_message(from, message),
-            Input::MergeDropped(merge) => self.cx.record_rejected_merge(&merge),
+            Input::MergeDropped(merge) => self.cx.record_shed_merge(&merge),
             Input::Durable(durable_up_to) => {
                 self.cx.on_durable(durable_up_to);
                 if let Some(layouts) = self.membership.take_durable_layouts(&mut self.cx) {

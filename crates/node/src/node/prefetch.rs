@@ -271,7 +271,7 @@ impl Node {
 
     fn reject_parked(&mut self, waiter: Waiter, request: &ReplicaRequest) {
         if let ReplicaRequest::Merge(merge) = request {
-            self.cx.record_rejected_merge(merge);
+            self.cx.record_shed_merge(merge);
         }
         self.cx.emit(Event::ParkedRejected);
         self.cx

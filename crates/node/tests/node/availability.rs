@@ -1,6 +1,6 @@
 //! The availability that the status reports is the one that requests meet.
 
-use quorate_node::DataLossCause;
+use quorate_node::{DataLossCause, Input, Limits};
 use quorate_protocol::{BucketKind, LifecycleState, Request, Response};
 use quorate_report::{Availability, Overview};
 
@@ -151,4 +151,55 @@ fn a_returning_region_is_catching_up_until_it_has_compared_with_the_other() {
     wan.heal();
     assert_eq!(catching_up(&mut wan.c), [true; 6]);
     wan.drive(20 * SECOND, SECOND / 20, |c| catching_up(c) == [false; 6]);
+}
+
+/// A cluster whose only periodic maintenance is anti-entropy.
+fn with_routine_comparisons() -> Cluster {
+    let limits = Limits {
+        anti_entropy_interval: 30 * SECOND,
+        ..no_maintenance()
+    };
+    let mut c = Cluster::at_rest(3, limits);
+    c.run_for(SECOND);
+    c
+}
+
+#[test]
+fn a_node_whose_disk_was_full_is_catching_up_until_it_has_the_rejected_writes() {
+    let mut c = with_routine_comparisons();
+    c.set_free_bytes(2, 99);
+    c.store(0, put("missed", "v"));
+    c.set_free_bytes(2, 100);
+    assert!(c.live(2, "missed").is_empty());
+    assert_eq!(catching_up(&mut c), [false, false, true]);
+
+    for second in 0..60 {
+        c.store(0, put(&format!("k{second}"), "v"));
+        c.run_for(SECOND);
+    }
+    c.assert_live([2], "missed", &["v"]);
+    assert_eq!(catching_up(&mut c), [false; 3]);
+}
+
+#[test]
+fn only_a_burst_of_shed_merges_is_reported_as_catching_up() {
+    let mut c = with_routine_comparisons();
+    c.submit(0, put("missed", "v"));
+    let merge = c.take_oldest(0, 2).as_merge().cloned().expect("a merge");
+    c.settle();
+    let shed_one_per_second = |c: &mut Cluster, seconds: usize| {
+        for _ in 0..seconds {
+            c.run_for(SECOND);
+            c.input(2, Input::MergeDropped(merge.clone()));
+        }
+    };
+    shed_one_per_second(&mut c, 120);
+    assert_eq!(catching_up(&mut c), [false; 3]);
+
+    for _ in 0..200 {
+        c.input(2, Input::MergeDropped(merge.clone()));
+    }
+    assert_eq!(catching_up(&mut c), [false, false, true]);
+    shed_one_per_second(&mut c, 75);
+    assert_eq!(catching_up(&mut c), [false; 3]);
 }

@@ -138,8 +138,8 @@ fn catching_up_warning(status: &ClusterStatus) -> Option<Warning> {
         .collect();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let message = format!(
-        "Replicas are catching up after a restart or network partition. Partitions left: {}. \
-         Wait before you stop a node.",
+        "Replicas are catching up on missed writes. Partitions left: {}. Wait before you stop a \
+         node.",
         counts.join(", ")
     );
     Some(Warning::new(WarningCode::NodeCatchingUp, message).with_nodes(&names))
