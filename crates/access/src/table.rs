@@ -44,7 +44,11 @@ impl CredentialKind {
 }
 
 /// An access table entry. It does not contain the secret.
+///
+/// An unknown field may be a restriction from a later release, so decoding rejects it. Any struct
+/// that becomes part of an entry must do the same.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Credential {
     /// The name that the operator chose.
     pub name: String,
@@ -174,8 +178,8 @@ impl fmt::Display for AuthError {
 pub struct AccessTable {
     /// The credentials, keyed by token hash or certificate name.
     credentials: BTreeMap<String, Arc<Credential>>,
-    /// Entries that this release cannot decode, such as those with a role from a later release.
-    /// They grant nothing, but are preserved.
+    /// Entries that this release cannot decode, such as those with a role or a field from a later
+    /// release. They grant nothing, but are preserved. No key is in both maps.
     unknown: BTreeMap<String, Json>,
 }
 
@@ -217,7 +221,6 @@ impl AccessTable {
 
     /// Adds the credentials of another version of the table.
     pub fn merge(&mut self, other: AccessTable) {
-        self.unknown.extend(other.unknown);
         for (key, theirs) in other.credentials {
             let Some(ours) = self.credentials.get_mut(&key) else {
                 self.credentials.insert(key, theirs);
@@ -237,6 +240,27 @@ impl AccessTable {
             }
             Arc::make_mut(ours).revoked_s = revoked_s;
         }
+        self.merge_unknown(other.unknown);
+    }
+
+    /// Merges the entries that this release cannot decode. Such an entry replaces a known version
+    /// of the same credential, which may lack a restriction, unless that version has a higher
+    /// [`precedence`].
+    fn merge_unknown(&mut self, other: BTreeMap<String, Json>) {
+        // Break ties by content, so that every node chooses the same entry.
+        let rank = |entry: &Json| (precedence(entry), entry.to_string());
+        for (key, theirs) in other {
+            let ours = self.unknown.get(&key);
+            if ours.is_none_or(|ours| rank(&theirs) > rank(ours)) {
+                self.unknown.insert(key, theirs);
+            }
+        }
+        self.unknown.retain(|key, entry| {
+            let known = self.credentials.get(key);
+            known.is_none_or(|known| precedence(entry) >= precedence(&json!(**known)))
+        });
+        self.credentials
+            .retain(|key, _| !self.unknown.contains_key(key));
     }
 
     /// All credentials, by token hash or certificate name.
@@ -337,6 +361,13 @@ impl AccessTable {
         }
         if expires_s.is_some_and(|at| at > YEAR_9999_S) {
             return Err("expiry time out of range: must not be later than year 9999".to_owned());
+        }
+        // This release cannot tell whether such an entry is still valid.
+        if self.unknown.values().any(|entry| entry["name"] == name) {
+            return Err(format!(
+                "credential '{name}' was created by a later version; use that version, or choose \
+                 another name"
+            ));
         }
         self.purge_old_entries(created_s);
         let is_name_taken = self.credentials.values().any(|old| {
@@ -508,6 +539,15 @@ impl Credential {
     }
 }
 
+/// Orders two stored versions of an entry: the later generation wins, then the revoked one, and
+/// then the newer one.
+fn precedence(entry: &Json) -> (u64, bool, u64) {
+    let generation = entry["generation"].as_u64().unwrap_or(0);
+    let is_revoked = !entry["revoked_s"].is_null();
+    let created_s = entry["created_s"].as_u64().unwrap_or(0);
+    (generation, is_revoked, created_s)
+}
+
 /// The hash under which a token is stored. A token has 256 random bits, so no one can guess it from
 /// its hash, and a fast hash function is sufficient.
 fn hash_token(token: &str) -> String {
@@ -657,6 +697,75 @@ mod tests {
             String::from_utf8(table.encode()).unwrap().len(),
             later.len()
         );
+    }
+
+    fn stored_entry(table: &AccessTable, key: &str) -> Json {
+        let stored: Json = serde_json::from_slice(&table.encode()).unwrap();
+        stored["credentials"][key].clone()
+    }
+
+    /// Returns the table after a later release has set a field of one entry.
+    fn with_field(table: &AccessTable, key: &str, field: &str, value: Json) -> AccessTable {
+        let mut stored: Json = serde_json::from_slice(&table.encode()).unwrap();
+        stored["credentials"][key][field] = value;
+        AccessTable::decode(stored.to_string().as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn a_credential_with_unknown_fields_is_denied_and_preserved() {
+        let mut original = AccessTable::default();
+        let token = original
+            .add_token("a", grant(Role::Read), 1, None, [1; 32])
+            .unwrap();
+        let key = hash_token(&token);
+        for (field, value) in [
+            ("networks", json!(["10.0.0.0/8"])),
+            ("quota", json!({"requests": 5})),
+            ("buckets", json!([{"pattern": "cart*", "prefix": "eu/"}])),
+            ("roles", json!([{"read": {"prefix": "eu/"}}])),
+        ] {
+            let mut table = with_field(&original, &key, field, value.clone());
+            let entry = stored_entry(&table, &key);
+            assert_eq!(entry[field], value);
+            let found = table.find_token_credential(&token, 1);
+            assert_eq!(found, Err(AuthError::Unknown), "{field}");
+
+            let error = table
+                .add_certificate("a", grant(Role::Read), 2)
+                .unwrap_err();
+            assert!(error.contains("later version"), "{error}");
+            table.add_certificate("b", grant(Role::Read), 2).unwrap();
+            assert_eq!((table.revoke("a", 3), table.revoke("b", 3)), (0, 1));
+            assert_eq!(stored_entry(&table, &key), entry);
+        }
+    }
+
+    #[test]
+    fn merging_keeps_unknown_fields_and_revocations() {
+        let mut plain = AccessTable::default();
+        plain.add_certificate("ci", grant(Role::Read), 1).unwrap();
+        let restricted = with_field(&plain, "ci", "networks", json!(["10.0.0.0/8"]));
+        let reissued = with_field(&plain, "ci", "generation", json!(1));
+        let newer = with_field(&plain, "ci", "created_s", json!(2));
+        let revoked = with_field(&newer, "ci", "revoked_s", json!(2));
+        let restricted_and_revoked = with_field(&revoked, "ci", "networks", json!(["10.0.0.0/8"]));
+        let ascending = [
+            plain,
+            restricted,
+            newer,
+            revoked,
+            restricted_and_revoked,
+            reissued,
+        ];
+        for (index, winner) in ascending.iter().enumerate() {
+            for loser in &ascending[..index] {
+                for (ours, theirs) in [(winner, loser), (loser, winner)] {
+                    let mut merged = ours.clone();
+                    merged.merge(theirs.clone());
+                    assert_eq!(&merged, winner);
+                }
+            }
+        }
     }
 
     #[test]
