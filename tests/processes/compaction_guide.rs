@@ -55,12 +55,13 @@ fn follow_guide(cluster: &Cluster, bucket: &str) {
         .lines()
         .skip_while(|line| *line != "### Compact a key")
         .take_while(|line| !line.starts_with("## "))
-        .filter_map(|line| line.trim().strip_prefix("$ quorate "));
-    for arguments in commands {
+        .filter_map(|line| line.trim().strip_prefix("$ "));
+    for command in commands {
+        let command = command.replace("stats", bucket);
         let mut shell = Command::new("sh");
         shell
             .arg("-c")
-            .arg(format!("\"$0\" {}", arguments.replace("stats", bucket)))
+            .arg(command.replace("quorate ", "\"$0\" "))
             .arg(quorate())
             .current_dir(&dir)
             .env("QUORATE_CONFIG", cluster.client_config());
@@ -130,4 +131,15 @@ fn compaction_preserves_values_and_clears_the_size_limit_notice() {
     increment_all(&cluster, &redis_address, RESTARTS + 1);
     let status = run(&cluster, 0, "status");
     assert!(!status.contains("large_counters"), "{status}");
+}
+
+#[test]
+fn compaction_preserves_a_counter_with_a_ttl() {
+    let mut cluster = Cluster::init_as(1, 0, &["--partitions", "16"]);
+    cluster.start_all();
+    run(&cluster, 0, "bucket create stats --kind counter");
+    run(&cluster, 0, "counter add stats views 5 --ttl 1h");
+    follow_guide(&cluster, "stats");
+    let exported = run(&cluster, 0, "export stats");
+    assert_says(&exported, r#""value":5,"expires":"#);
 }
