@@ -309,6 +309,8 @@ fn init_does_not_overwrite_a_cluster() {
         "no changes were made"
     );
     let _ = bare(&["init", &format!("{dir}-2"), "--nodes", "0"]).expect(1);
+    let small = bare(&["init", &format!("{dir}-3"), "--partitions", "64"]).expect(0);
+    assert!(small.stderr.contains("up to 19 nodes"), "{small:?}");
 }
 
 #[test]

@@ -92,5 +92,6 @@ pub use losses::PartitionLossCounts;
 pub use preference::PreferenceList;
 pub use replication::{ALTERED_KEYSPACES_MAX, Replication, ReplicationChange};
 pub use spec::{
-    DEFAULT_PARTITIONS, DEFAULT_REPLICAS, LayoutSpec, MAX_NODES, MAX_PARTITIONS, NodeSpec,
+    DEFAULT_PARTITIONS, DEFAULT_REPLICAS, LayoutSpec, MAX_NODES, MAX_PARTITIONS,
+    MIN_PARTITIONS_PER_NODE, NodeSpec,
 };

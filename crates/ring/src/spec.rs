@@ -15,6 +15,10 @@ pub const DEFAULT_PARTITIONS: u16 = 256;
 /// before anything is allocated from it.
 pub const MAX_PARTITIONS: u16 = 4096;
 
+/// Minimum number of partitions per node for an even distribution. With fewer, one partition is
+/// more than a tenth of a node's data.
+pub const MIN_PARTITIONS_PER_NODE: u16 = 10;
+
 /// The default of [`LayoutSpec::replicas`]: the per-region replication factor for which the replica
 /// lists are balanced.
 pub const DEFAULT_REPLICAS: u8 = 3;
@@ -102,6 +106,15 @@ impl LayoutSpec {
             .div_ceil(DEFAULT_REPLICAS.into())
             .next_power_of_two();
         wanted.clamp(DEFAULT_PARTITIONS.into(), MAX_PARTITIONS.into()) as u16
+    }
+
+    /// Returns how many nodes of equal weight in one region can share this many partitions evenly,
+    /// with [`DEFAULT_REPLICAS`]. Each then holds [`MIN_PARTITIONS_PER_NODE`] partitions, or all.
+    #[must_use]
+    pub fn max_nodes_per_region(partitions: u16) -> usize {
+        let replicas = usize::from(DEFAULT_REPLICAS);
+        let nodes = usize::from(partitions) * replicas / usize::from(MIN_PARTITIONS_PER_NODE);
+        nodes.clamp(replicas, MAX_NODES)
     }
 
     /// Describes a cluster of these nodes at this feature level, with [`DEFAULT_PARTITIONS`] and

@@ -32,8 +32,8 @@ pub(crate) struct InitArgs {
     /// Number of partitions: a power of two up to 4096 [default: 256 for up to 24 nodes per region,
     /// higher for larger clusters]
     ///
-    /// Cannot be changed later. Allow at least four per node at the largest expected region size.
-    /// More partitions make listings slower.
+    /// Can never change, and limits the cluster size: 256 partitions allow up to 76 nodes per
+    /// region, and twice as many allow twice as many nodes. More partitions make listings slower.
     #[arg(long, value_name = "N")]
     partitions: Option<u16>,
 
@@ -114,6 +114,10 @@ impl InitArgs {
             ]);
         }
         output::lines(&table.trim_fmt())?;
+        output::remark(&format!(
+            "\nThe partition count ({}) can never change. It allows up to {} nodes per region.",
+            report.partitions, report.max_nodes_per_region
+        ));
         output::remark(&format!(
             "\nStart each {} with: quorate server --config FILE\nIf you use other data \
              directories, run once on one node: quorate create-cluster --config FILE\nThen \

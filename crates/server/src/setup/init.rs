@@ -66,6 +66,10 @@ pub struct InitReport {
     pub cluster: String,
     /// The configuration file for clients.
     pub client: PathBuf,
+    /// The number of partitions, which can never change.
+    pub partitions: u16,
+    /// How many nodes per region can share the partitions evenly.
+    pub max_nodes_per_region: usize,
     /// The nodes, in order.
     pub nodes: Vec<NodeFiles>,
 }
@@ -106,14 +110,16 @@ fn create(
         Some(ca) => CertificateAuthority::import(ca, cluster.0)?,
         None => CertificateAuthority::create(cluster.0)?,
     };
-    let partitions = options.partitions;
+    let partitions = options
+        .partitions
+        .unwrap_or_else(|| LayoutSpec::partitions_for(&nodes));
     let valid = options.valid;
     let files = ClusterFiles {
         authority: authority.with_lifetime(valid),
         layout: Layout::first(
             cluster,
             LayoutSpec {
-                partitions: partitions.unwrap_or_else(|| LayoutSpec::partitions_for(&nodes)),
+                partitions,
                 ..LayoutSpec::new(max_feature_level(feature_levels()), nodes)
             },
         )?,
@@ -155,6 +161,8 @@ fn create(
     Ok(InitReport {
         cluster: cluster.to_string(),
         client: dir.join("client.toml"),
+        partitions,
+        max_nodes_per_region: LayoutSpec::max_nodes_per_region(partitions),
         nodes: nodes
             .map(|node| NodeFiles::new(&dir, node.machine_name(), node))
             .collect(),

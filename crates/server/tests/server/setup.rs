@@ -49,6 +49,20 @@ fn nodes_are_numbered_from_one_and_regions_assigned_in_turn() {
 }
 
 #[test]
+fn the_report_says_how_many_nodes_the_partitions_allow() {
+    for (partitions, nodes) in [(8, 3), (16, 4), (256, 76), (4_096, 1_024)] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = InitOptions {
+            partitions: Some(partitions),
+            ..InitOptions::default()
+        };
+        let json = serde_json::to_value(init(dir.path(), &options).unwrap()).unwrap();
+        assert_eq!(json["partitions"], partitions);
+        assert_eq!(json["max_nodes_per_region"], nodes);
+    }
+}
+
+#[test]
 fn a_second_cluster_is_rejected_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("notes.txt"), "mine").unwrap();

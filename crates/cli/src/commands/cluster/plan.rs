@@ -10,7 +10,7 @@ use quorate_report::{
     LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order, host_of,
     is_loopback,
 };
-use quorate_ring::{Layout, LayoutError, NodeId};
+use quorate_ring::{Layout, LayoutError, MIN_PARTITIONS_PER_NODE, NodeId};
 use serde::Serialize;
 
 use super::cleanups::pending_cleanup_warnings;
@@ -334,7 +334,7 @@ fn partition_count_warning(nodes: &[NodePlan], partitions: u16) -> Option<Warnin
         .iter()
         .filter(|node| node.weight > 0 && regions.contains(&node.region))
         .min_by_key(|node| node.partitions_after)?;
-    (node.partitions_after < u32::from(partitions).min(10)).then(|| {
+    (node.partitions_after < u32::from(partitions.min(MIN_PARTITIONS_PER_NODE))).then(|| {
         Warning::for_node(
             WarningCode::TooFewPartitions,
             &node.name,
