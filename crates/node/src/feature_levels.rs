@@ -4,8 +4,8 @@
 //! drops a level, because nodes do not rewrite old rows.
 //!
 //! To add something that earlier releases cannot read, add a level to [`FEATURE_LEVELS`], and
-//! reject the new feature while the cluster is at an earlier level. Until the first release, raise
-//! [`quorate_protocol::FORMAT`] instead.
+//! reject the new feature while the cluster is at an earlier level. `docs/releasing.md` has a
+//! checklist. Until the first release, raise [`quorate_protocol::FORMAT`] instead.
 
 use quorate_protocol::BucketKind;
 use quorate_storage::FeatureLevel;

@@ -2,13 +2,21 @@
 //! rejected before.
 
 use quorate_causal::Record;
-use quorate_node::{FEATURE_LEVELS, TEST_FEATURE_LEVELS};
+use quorate_node::{FEATURE_LEVELS, TEST_FEATURE_LEVELS, max_feature_level};
 use quorate_protocol::{
     ApplyLayoutRequest, BucketAction, BucketKind, ChangeBlocker, Rejection, Request, Response,
 };
 use quorate_storage::memory::MemoryDisk;
 
 use crate::harness::*;
+
+fn old_level() -> u32 {
+    max_feature_level(FEATURE_LEVELS)
+}
+
+fn new_level() -> u32 {
+    max_feature_level(TEST_FEATURE_LEVELS)
+}
 
 /// A bucket that needs the level of the tests.
 fn new_bucket() -> Request {
@@ -24,7 +32,7 @@ fn upgrade(c: &Cluster) -> Request {
         dead: Default::default(),
         accept_loss: false,
         override_buckets: false,
-        feature_level: Some(2),
+        feature_level: Some(new_level()),
         alterations: Vec::new(),
     }))
 }
@@ -58,18 +66,26 @@ fn the_feature_level_rises_once_all_nodes_support_it() {
     let why = c
         .call(0, upgrade(&c))
         .rejection_message(Rejection::Conflict);
-    assert_contains(&why, "n4 does not support level 2");
+    assert_contains(&why, &format!("n4 does not support level {}", new_level()));
     // The rejected request has marked no disk. So all nodes can still go back.
-    assert!(c.disks.iter().all(|disk| disk.feature_level() == 1));
+    assert!(
+        c.disks
+            .iter()
+            .all(|disk| disk.feature_level() == old_level())
+    );
 
     update(&mut c, 4..5);
     c.apply(0, upgrade(&c));
-    assert!(c.disks.iter().all(|disk| disk.feature_level() == 2));
+    assert!(
+        c.disks
+            .iter()
+            .all(|disk| disk.feature_level() == new_level())
+    );
     // Until the change is complete, a node may still have the old layout on its disk.
     let why = c
         .call(0, new_bucket())
         .rejection_message(Rejection::Conflict);
-    assert_contains(&why, "cluster has feature level 1");
+    assert_contains(&why, &format!("cluster has feature level {}", old_level()));
     c.run_for(20 * SECOND);
     assert!((0..5).all(|at| c.versions(at) == (2, None)));
     let caller = c.submit(0, new_bucket());
@@ -84,9 +100,9 @@ fn a_new_node_of_the_old_version_notices_that_it_is_too_old() {
     update(&mut c, 0..5);
     c.apply(0, upgrade(&c));
     c.run_for(SECOND);
-    assert_eq!(c.nodes[5].unsupported_feature_level(), Some(2));
-    assert_eq!(c.disks[5].feature_level(), 1);
-    assert_eq!(c.nodes[5].layouts().newest().feature_level(), 1);
+    assert_eq!(c.nodes[5].unsupported_feature_level(), Some(new_level()));
+    assert_eq!(c.disks[5].feature_level(), old_level());
+    assert_eq!(c.nodes[5].layouts().newest().feature_level(), old_level());
 }
 
 /// Its first layout is only one version behind, so it would accept the copies of writes.
@@ -122,5 +138,5 @@ fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
     assert_eq!(c.nodes[old].inspect().buckets(), []);
 
     c.settle();
-    assert_eq!(c.nodes[old].unsupported_feature_level(), Some(2));
+    assert_eq!(c.nodes[old].unsupported_feature_level(), Some(new_level()));
 }

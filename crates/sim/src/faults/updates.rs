@@ -9,8 +9,11 @@
 //! operator's bucket.
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
-use quorate_node::{FEATURE_LEVELS, FeatureLevelSpec, FeatureLevels, TEST_FEATURE_LEVELS};
+use quorate_node::{
+    FEATURE_LEVELS, FeatureLevelSpec, FeatureLevels, TEST_FEATURE_LEVELS, max_feature_level,
+};
 use quorate_protocol::{ApplyLayoutRequest, BucketEntry, BucketKind, Rejection, Request, Response};
 use quorate_ring::NodeId;
 use rand::Rng;
@@ -23,13 +26,11 @@ use crate::world::{SETTLE_US, World};
 
 /// The new version's feature levels under [`Mutant::ForgetFeatureLevel`]: `redis` buckets are not
 /// gated on the new level.
-const FORGETFUL_LEVELS: FeatureLevels = &[
-    TEST_FEATURE_LEVELS[0],
-    FeatureLevelSpec {
-        kinds: &[],
-        ..TEST_FEATURE_LEVELS[1]
-    },
-];
+static FORGETFUL_LEVELS: LazyLock<Vec<FeatureLevelSpec>> = LazyLock::new(|| {
+    let mut levels = TEST_FEATURE_LEVELS.to_vec();
+    levels[FEATURE_LEVELS.len()].kinds = &[];
+    levels
+});
 /// The mean time between two operator actions, in microseconds.
 const STEP_US: u64 = 1_000_000;
 /// How long nodes take to connect after a start.
@@ -126,9 +127,17 @@ fn schedule_step(world: &mut World) {
 
 fn new_version(world: &World) -> FeatureLevels {
     match world.profile.mutant {
-        Some(Mutant::ForgetFeatureLevel) => FORGETFUL_LEVELS,
+        Some(Mutant::ForgetFeatureLevel) => FORGETFUL_LEVELS.as_slice(),
         _ => TEST_FEATURE_LEVELS,
     }
+}
+
+fn old_level() -> u32 {
+    max_feature_level(FEATURE_LEVELS)
+}
+
+fn new_level() -> u32 {
+    max_feature_level(TEST_FEATURE_LEVELS)
 }
 
 fn runs_new_version(world: &World, i: usize) -> bool {
@@ -137,7 +146,7 @@ fn runs_new_version(world: &World, i: usize) -> bool {
 
 /// Whether the old version can read the data of this node, and an operator may install it.
 fn can_run_old_version(world: &World, i: usize) -> bool {
-    !world.healing && world.cluster.hosts[i].disk.feature_level() <= 1
+    !world.healing && world.cluster.hosts[i].disk.feature_level() <= old_level()
 }
 
 /// Performs a random operator action: switches a node's version, tries to raise the feature level,
@@ -213,7 +222,7 @@ fn choose_version(world: &mut World, i: usize) {
     let has_new_level = world
         .cluster
         .running_nodes()
-        .any(|node| node.layouts().current.feature_level() > 1);
+        .any(|node| node.layouts().current.feature_level() > old_level());
     if can_run_old_version(world, i) {
         if has_new_level && world.rng.random_bool(0.5) {
             world.count("old version after the upgrade");
@@ -235,7 +244,7 @@ fn raise_level(world: &mut World, delay: u64, coordinator: usize) {
         dead: BTreeSet::new(),
         accept_loss: false,
         override_buckets: false,
-        feature_level: Some(2),
+        feature_level: Some(new_level()),
         alterations: Vec::new(),
     };
     world.count("upgrade");
@@ -278,5 +287,5 @@ fn has_new_level(world: &World) -> bool {
     world
         .cluster
         .running_nodes()
-        .all(|node| node.layouts().current.feature_level() == 2)
+        .all(|node| node.layouts().current.feature_level() == new_level())
 }
