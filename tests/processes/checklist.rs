@@ -40,7 +40,7 @@ fn a_node_runs_with_the_example_configuration() {
             .args(["--admin-listen", &free_address()])
             .args(["--backup-location", backups]);
     });
-    run(&cluster, 1, "put carts ada milk");
+    run(&cluster, 3, "put carts ada milk");
     run(&cluster, 0, "bucket create carts");
     run(&cluster, 0, "put carts ada milk");
     let node = cluster.node(1);

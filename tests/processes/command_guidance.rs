@@ -27,7 +27,7 @@ fn bucket_mistakes_fail_with_a_safe_hint() {
     for line in ["counter delete tags k", "map get tags k"] {
         assert_says(&run(&cluster, 1, line), "wrong bucket kind");
     }
-    assert_says(&run(&cluster, 1, "map delete missing k"), "--kind map");
+    assert_says(&run(&cluster, 3, "map delete missing k"), "--kind map");
     assert_eq!(run(&cluster, 0, "set get tags k"), "a\n");
 }
 

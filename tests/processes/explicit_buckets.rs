@@ -29,15 +29,56 @@ fn drop_buckets(cluster: &Cluster, buckets: &[&str]) {
 
 /// Checks that the bucket rejects puts over QUIC and HTTP.
 fn assert_not_found(cluster: &Cluster, bucket: &str) {
-    let put = cluster.cli(&["put", bucket, "stray", "v"]).expect(1);
+    let put = cluster.cli(&["put", bucket, "stray", "v"]).expect(3);
     assert!(put.stderr.contains("bucket not found"), "{put:?}");
     let put = http().put(cluster.url(1, bucket, "stray")).send("v");
     assert_eq!(put.unwrap().status(), 404);
 }
 
+/// Checks that a `GET` of this path below `/v1/buckets/` fails with `404` and this problem type.
+#[track_caller]
+fn assert_problem(cluster: &Cluster, path: &str, slug: &str) {
+    let url = format!("{}/v1/buckets/{path}", cluster.origin(1));
+    let mut response = http().get(url).call().unwrap();
+    let body = response.body_mut().read_to_string().unwrap();
+    assert_eq!(response.status(), 404, "{body}");
+    assert!(body.contains(&format!(":problem:{slug}")), "{body}");
+}
+
 fn assert_database_not_found(redis: &mut RedisClient) {
     let reply = redis.call(&["SET", "stray", "v"]);
     assert!(reply.starts_with("-ERR bucket not found"), "{reply}");
+}
+
+#[test]
+fn a_dropped_bucket_is_not_found_but_a_dropped_database_is_empty() {
+    let (cluster, addresses) = start_redis(1, &[]);
+    let mut redis = RedisClient::connect(&addresses[0]);
+    // A write would create this bucket.
+    assert_problem(&cluster, "carts", "bucket-not-found");
+    assert_problem(&cluster, "carts/keys/ada", "key-not-found");
+    assert_eq!(run(&cluster, "list carts"), "");
+
+    run(&cluster, "bucket create carts");
+    run(&cluster, "bucket create redis-0 --kind redis");
+    assert_problem(&cluster, "carts/keys/ada", "key-not-found");
+    let commands: [&[&str]; 4] = [
+        &["GET", "k"],
+        &["EXISTS", "{a}1", "{a}2"],
+        &["KEYS", "*"],
+        &["DBSIZE"],
+    ];
+    let replies = commands.map(|command| redis.call(command));
+
+    drop_buckets(&cluster, &["carts", "redis-0"]);
+    for path in ["carts", "carts/keys", "carts/keys/ada", "carts/crdt/ada"] {
+        assert_problem(&cluster, path, "bucket-not-found");
+    }
+    for line in ["get carts ada", "list carts", "bucket show carts"] {
+        let done = cluster.cli(&line.split(' ').collect::<Vec<_>>()).expect(3);
+        assert!(done.stderr.contains("bucket not found"), "{done:?}");
+    }
+    assert_eq!(commands.map(|command| redis.call(command)), replies);
 }
 
 #[test]
@@ -83,6 +124,8 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     let mut redis = RedisClient::connect(&addresses[0]);
     assert_not_found(&cluster, "carts");
     assert_not_found(&cluster, "typo");
+    assert_problem(&cluster, "carts/keys/bob", "key-not-found");
+    assert_problem(&cluster, "typo/keys/bob", "bucket-not-found");
     assert_database_not_found(&mut redis);
     assert!(redis.call(&["FLUSHDB"]).starts_with('-'));
     assert_eq!(redis.call(&["GET", "k"]), "v");

@@ -68,9 +68,10 @@ impl Follower {
                 let event = watch.next().await.expect("the watch is open");
                 let mut got = got.lock().unwrap();
                 match event {
-                    Ok(WatchEvent::Value(entry)) => got.values.extend([of_entry(entry)]),
-                    Ok(WatchEvent::Absent(key)) => drop(got.values.remove(&key)),
-                    Ok(WatchEvent::Ready) => got.is_ready = true,
+                    Ok(WatchEvent::Value { entry, .. }) => got.values.extend([of_entry(entry)]),
+                    Ok(WatchEvent::Absent { key, .. }) => drop(got.values.remove(&key)),
+                    Ok(WatchEvent::Ready { .. }) => got.is_ready = true,
+                    Ok(other) => return got.ends.push(format!("unknown event: {other:?}")),
                     Err(error) => return got.ends.push(error.to_string()),
                 }
             }

@@ -57,7 +57,7 @@ fn wrapped_scripts() -> [String; 3] {
 fn a_command_gets_the_lock_its_token_and_signals() {
     let cluster = start();
     let rejected = cluster.cli(&["lock", "ordinary", "k", "--", "true"]);
-    assert!(rejected.expect(1).stderr.contains("linearizable"));
+    assert!(rejected.expect(3).stderr.contains("linearizable"));
     let _ = cluster.cli(&locked("exit 7")).expect(7);
 
     let mut holder = hold(&cluster, "echo $QUORATE_FENCING_TOKEN; exec sleep 120");

@@ -258,7 +258,7 @@ fn a_watch_does_not_report_keys_as_absent_while_all_primaries_are_down() {
             watches.spawn(tokio::time::timeout(Duration::from_secs(5), first));
         }
         for event in watches.join_all().await.into_iter().flatten() {
-            assert!(matches!(event, WatchEvent::Value(_)), "{event:?}");
+            assert!(matches!(event, WatchEvent::Value { .. }), "{event:?}");
         }
     });
     assert_eq!(mirrored(&all).len(), 100);

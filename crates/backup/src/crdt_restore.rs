@@ -20,7 +20,7 @@ use crate::key_restore::{KeyProgress, majority_read};
 use crate::manifest::Manifest;
 use crate::parts::split_crdt;
 use crate::restore::Outcome;
-use crate::write::{StoredCrdt, expiry_spec};
+use crate::write::{StoredCrdt, expiry_spec, has_keys};
 
 /// How long a restore may merge. Counters remember operation ids for 24 hours, which leaves one
 /// hour for clock skew.
@@ -74,8 +74,7 @@ impl CrdtRestorer {
                 restore.merges_until_ms = u64::saturating_add(began_ms, lifetime_ms);
                 return Ok(Some(restore));
             }
-            let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
-            if !first.await?.is_empty() {
+            if has_keys(client, name).await? {
                 return Ok(Some(restore));
             }
         }

@@ -121,13 +121,23 @@ impl<'a> KeyRestore<'a> {
                 Err(error) => error,
             };
             self.progress.has_written |= error.is_outcome_unknown();
-            if self.try_adapt_to_limits(&error)
-                || retries.wait_to_write(&error, &self.client, bucket).await
-            {
+            if self.try_adapt_to_limits(&error) {
+                continue;
+            }
+            // A restore replaces no value, so it can repeat a write in every kind of bucket.
+            let should_retry = if error.is_outcome_unknown() {
+                retries.wait(&error).await
+            } else {
+                retries.wait_to_write(&error, &self.client, bucket).await
+            };
+            if should_retry {
                 continue;
             }
             if error.is_retryable()
-                || matches!(error.rejection(), None | Some(RejectionKind::NotFound))
+                || matches!(
+                    internal::rejection(&error),
+                    None | Some(Rejection::NotFound(_))
+                )
             {
                 let context = format!("failed to write key '{}' in bucket '{bucket}'", self.key);
                 return Err(Error::cluster(context)(error));
@@ -204,7 +214,8 @@ impl<'a> KeyRestore<'a> {
                 let put = bucket
                     .restore(&self.key, to_new_values(values))
                     .options(options);
-                to_creation_outcome(put.if_absent().await)
+                self.progress.has_written |= was_created(put.if_absent().await)?;
+                Ok(self.progress.outcome())
             }
             BackupPayload::Crdt(stored) => match (&stored.value, &self.target.crdts) {
                 (Value::Redis(value), _) => {
@@ -324,7 +335,11 @@ impl<'a> KeyRestore<'a> {
                     .options(options)
                     .ttl(expiry_spec(expires_ms))
                     .if_absent();
-                if let Outcome::Present = to_creation_outcome(create.await)? {
+                if self.progress.has_written {
+                    // If the key exists, a delayed attempt may have created only its first part.
+                    // The failed condition leads to a retry, which reads it again.
+                    create.await?;
+                } else if !was_created(create.await)? {
                     return Ok(Outcome::Present);
                 }
             } else {
@@ -345,13 +360,11 @@ impl<'a> KeyRestore<'a> {
     }
 }
 
-/// Converts the result of an `if_absent` write into an [`Outcome`].
-fn to_creation_outcome<T>(result: Result<T, ClientError>) -> Result<Outcome, ClientError> {
+/// Returns whether an `if_absent` write has created its key.
+fn was_created<T>(result: Result<T, ClientError>) -> Result<bool, ClientError> {
     match result {
-        Ok(_) => Ok(Outcome::Written),
-        Err(error) if error.rejection() == Some(RejectionKind::ConditionFailed) => {
-            Ok(Outcome::Present)
-        }
+        Ok(_) => Ok(true),
+        Err(error) if error.rejection() == Some(RejectionKind::ConditionFailed) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -364,6 +377,7 @@ fn may_exceed_limit(error: &ClientError) -> bool {
             Rejection::TooLarge { .. }
                 | Rejection::TooManySiblings { .. }
                 | Rejection::SiblingsTooLarge { .. }
+                | Rejection::LimitExceeded(_)
                 | Rejection::Conflict(_)
                 | Rejection::InvalidArgument(_)
                 | Rejection::Malformed(_)

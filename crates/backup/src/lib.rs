@@ -110,6 +110,6 @@ pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};
 pub use verify::{CorruptFile, VerifyReport, verify};
 pub use write::{
-    BackupPayload, StoredCrdt, StoredValue, change_crdt, create_bucket, has_same_values,
+    BackupPayload, StoredCrdt, StoredValue, change_crdt, create_bucket, has_keys, has_same_values,
     missing_regions_hint, replace_values,
 };

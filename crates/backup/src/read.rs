@@ -80,6 +80,8 @@ impl ClusterReader {
             r: Some(r),
             sloppy: Some(false),
             allow_oversized: true,
+            // A concurrent drop must not fail the backup.
+            allow_missing_bucket: true,
             ..Options::default()
         }
     }

@@ -3,8 +3,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Error, RejectionKind};
-use quorate_protocol::{Backoff, BucketAction, BucketKind};
+use quorate_client::{Client, Error, RejectionKind, internal};
+use quorate_protocol::{Backoff, BucketAction, BucketKind, Rejection};
 
 /// The maximum number of attempts per request. The backoff adds up to about 30 seconds, which
 /// outlasts a node restart.
@@ -57,8 +57,8 @@ impl RetryState {
         (self.timeouts == 1).then_some(LARGE_VALUE_TIMEOUT)
     }
 
-    /// Returns whether to retry after `error`, and if so, first sleeps for the backoff. For key
-    /// writes, use [`RetryState::wait_to_write`].
+    /// Returns whether to retry after `error`, and if so, first sleeps for the backoff. For writes
+    /// that replace a value, use [`RetryState::wait_to_write`].
     ///
     /// A failed condition is retried too, because each attempt reads the key again.
     pub async fn wait(&mut self, error: &Error) -> bool {
@@ -82,7 +82,7 @@ impl RetryState {
     /// After an unknown outcome, retries only in a multi-value bucket, where a delayed duplicate
     /// can at most add a sibling. In other kinds of bucket, it could undo a later write.
     pub async fn wait_to_write(&mut self, error: &Error, client: &Client, bucket: &str) -> bool {
-        if error.rejection() == Some(RejectionKind::NotFound)
+        if matches!(internal::rejection(error), Some(Rejection::NotFound(_)))
             && self.retries < NOT_FOUND_RETRIES_MAX
         {
             tokio::time::sleep(BACKOFF.next(&mut self.retries)).await;

@@ -1,6 +1,6 @@
 //! Checks and creates the buckets that a restore writes to.
 
-use quorate_client::{Client, Quorum};
+use quorate_client::Client;
 use quorate_protocol::{BucketDescription, BucketKind, Consistency};
 
 use crate::crdt_restore::CrdtRestorer;
@@ -9,7 +9,7 @@ use crate::manifest::{BucketManifest, Manifest};
 use crate::progress::Remarks;
 use crate::settings::overlap_warning;
 use crate::write::{
-    PreparedBucket, describe, ensure_writable, is_linearizable, missing_regions_hint,
+    PreparedBucket, describe, ensure_writable, has_keys, is_linearizable, missing_regions_hint,
     prepare_bucket,
 };
 
@@ -40,11 +40,10 @@ impl RestoreTarget {
         remarks: &mut Remarks<'_>,
     ) -> Result<RestoreTarget, Error> {
         check_consistency(client, bucket, name).await?;
-        let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
-        let first = first
+        let is_empty = !has_keys(client, name)
             .await
             .map_err(Error::cluster(format!("failed to list bucket '{name}'")))?;
-        if !first.is_empty() && !continues {
+        if !is_empty && !continues {
             return Err(Error::Rejected(format!(
                 "bucket '{name}' is not empty; restore under another name with --bucket '{}' \
                  --as NEW (use --continue only to resume an interrupted restore)",

@@ -268,9 +268,9 @@ pub async fn change_crdt(
             change = change.op_id(id.finalize().to_hex().as_str()).as_retry();
         }
         let mut result = change.clone().await;
-        // On a conflict, retry with `allow_oversized`, because concurrent updates may have grown
-        // the exported value beyond the size limits.
-        if is_rejected(&result, RejectionKind::Conflict) {
+        // Retry with `allow_oversized`, because concurrent updates may have grown the exported
+        // value beyond the size limits.
+        if is_rejected(&result, RejectionKind::LimitExceeded) {
             let options = Options {
                 allow_oversized: true,
                 return_body: true,
@@ -324,6 +324,20 @@ fn parse_properties<'a>(
 
 pub(crate) async fn describe(client: &Client, name: &str) -> Result<BucketDescription, Error> {
     client.bucket(name).manage(BucketAction::Show).await
+}
+
+/// Whether a majority read finds a key in the bucket. A missing bucket has none.
+///
+/// # Errors
+/// If the listing fails.
+pub async fn has_keys(client: &Client, name: &str) -> Result<bool, Error> {
+    let options = Options {
+        r: Some(Quorum::Majority),
+        allow_missing_bucket: true,
+        ..Options::default()
+    };
+    let first = client.bucket(name).keys().options(options).limit(1).await?;
+    Ok(!first.is_empty())
 }
 
 /// Returns the action that recreates a backed-up or exported bucket. The bucket keeps its region

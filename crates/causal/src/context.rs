@@ -68,6 +68,12 @@ pub enum ContextError {
          response unchanged"
     )]
     Malformed,
+    /// The context has a format that this version does not read.
+    #[error(
+        "invalid causal context: unsupported format {0}; read the key again and use the returned \
+         context"
+    )]
+    UnsupportedFormat(u8),
     /// The context was sealed with a secret that this cluster does not have.
     #[error(
         "invalid causal context: issued by another cluster; read the key again and use the \
@@ -82,7 +88,8 @@ pub enum ContextError {
     Forged,
 }
 
-/// The format version of sealed contexts.
+/// The format version of sealed contexts and session tokens. Their bodies have their own versions.
+/// A changed encoding needs a new version, so that an old token is rejected and never misread.
 const FORMAT: u8 = 1;
 const MAC_LEN: usize = 16;
 
@@ -131,8 +138,11 @@ impl ContextKey {
         key: &[u8],
         sealed: &'a [u8],
     ) -> Result<&'a [u8], ContextError> {
-        if sealed.len() < 1 + self.id.len() + MAC_LEN || sealed[0] != FORMAT {
+        if sealed.len() < 1 + self.id.len() + MAC_LEN {
             return Err(ContextError::Malformed);
+        }
+        if sealed[0] != FORMAT {
+            return Err(ContextError::UnsupportedFormat(sealed[0]));
         }
         let (head_and_body, mac) = sealed.split_at(sealed.len() - MAC_LEN);
         if head_and_body[1..5] != self.id {

@@ -17,6 +17,8 @@ pub(crate) enum Failure {
     Usage(String),
     /// The requested object does not exist. Exit code 3.
     NotFound(String),
+    /// The request's bucket does not exist. Exit code 3, but unlike a missing key, it is an error.
+    BucketNotFound(String),
     /// The condition of a write does not hold, so nothing was written. Exit code 4.
     Condition(String),
     /// A single value was requested, but the key has siblings. Exit code 6.
@@ -33,6 +35,7 @@ impl fmt::Display for Failure {
             Failure::Failed(message)
             | Failure::Usage(message)
             | Failure::NotFound(message)
+            | Failure::BucketNotFound(message)
             | Failure::Siblings(message)
             | Failure::Condition(message) => f.write_str(message),
             Failure::Reported | Failure::Exit(_) => Ok(()),
@@ -56,6 +59,7 @@ impl Failure {
     pub(crate) fn from_client_error(error: &Error) -> Failure {
         match error.rejection() {
             Some(RejectionKind::ConditionFailed) => Failure::Condition(error_message(error)),
+            Some(RejectionKind::BucketNotFound) => Failure::BucketNotFound(error_message(error)),
             None if matches!(error, Error::InvalidRequest { .. }) => {
                 Failure::Usage(error_message(error))
             }
@@ -72,7 +76,7 @@ impl Failure {
         ExitCode::from(match self {
             Failure::Failed(_) | Failure::Reported => 1,
             Failure::Usage(_) => 2,
-            Failure::NotFound(_) => 3,
+            Failure::NotFound(_) | Failure::BucketNotFound(_) => 3,
             Failure::Condition(_) => 4,
             Failure::Siblings(_) => 6,
             Failure::Exit(code) => *code,
@@ -84,6 +88,7 @@ impl Failure {
         match self {
             Failure::Failed(message)
             | Failure::Usage(message)
+            | Failure::BucketNotFound(message)
             | Failure::Condition(message)
             | Failure::Siblings(message) => {
                 remark(&format!("error: {message}"));

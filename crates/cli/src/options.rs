@@ -195,7 +195,8 @@ impl WriteArgs {
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ValidityArgs {
     /// Certificate lifetime, such as 90d; renew with a CA node (`ca_dir`) or a scheduled `quorate
-    /// certificates renew` [default: the lifetime set at `init`, or ten years]
+    /// certificates renew`. Expiry does not close open connections; revoke a certificate to end
+    /// access [default: the lifetime set at `init`, or ten years]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     validity: Option<Duration>,
 

@@ -12,6 +12,7 @@ import pytest
 from quorate_client import (
     BatchError,
     BatchOperation,
+    BucketNotFoundError,
     Client,
     ConditionError,
     ProblemError,
@@ -476,7 +477,10 @@ def test_buckets_are_created_changed_and_dropped(client: Client) -> None:
     version = properties["version"]
     assert bucket.ensure(w="all", ttl=3600).properties()["version"] == version
     bucket.drop()
-    assert not bucket.properties()["created"]
+    for request in (bucket.properties, lambda: bucket.get("k"), lambda: bucket.put("k", "v")):
+        with pytest.raises(BucketNotFoundError):
+            request()
+    assert not bucket.ensure().get("k")
 
 
 def test_problems_say_what_happened(client: Client, key: str) -> None:

@@ -17,7 +17,14 @@ from typing import Any
 
 import httpx
 import pytest
-from quorate_client import AsyncClient, Bucket, Client, LockedError, LockLostError
+from quorate_client import (
+    AsyncClient,
+    Bucket,
+    BucketNotFoundError,
+    Client,
+    LockedError,
+    LockLostError,
+)
 
 GUIDE = Path(__file__).parents[3] / "docs/using/consistency.md"
 LEASE_S = 2
@@ -198,8 +205,12 @@ def test_unknown_outcomes_are_resolved(url: str, locks: Bucket, key: str) -> Non
 
 
 def test_wrong_buckets_values_and_leases_are_rejected(url: str, locks: Bucket, key: str) -> None:
-    with Client(url) as client, pytest.raises(ValueError, match="linearizable"):
-        client.bucket("client-test").lock(key).acquire()
+    with Client(url) as client:
+        with pytest.raises(BucketNotFoundError, match="linearizable"):
+            client.bucket("client-test-missing").lock(key).acquire()
+        ordinary = client.bucket("client-test-ordinary").ensure()
+        with pytest.raises(ValueError, match="linearizable"):
+            ordinary.lock(key).acquire()
     locks.put(key, "data")
     with pytest.raises(ValueError, match="not a lock"):
         locks.lock(key).acquire()

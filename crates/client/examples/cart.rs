@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::{Client, Error};
+use quorate_client::{Client, Result};
 use serde::{Deserialize, Serialize};
 
 /// The state of one item. Ordered by revision, then by quantity.
@@ -40,7 +40,7 @@ pub fn merge(siblings: Vec<Cart>) -> Cart {
 }
 
 /// Adds and removes items concurrently. Returns the remaining items.
-pub async fn run(client: &Client) -> Result<Cart, Error> {
+pub async fn run(client: &Client) -> Result<Cart> {
     let carts = client.bucket("json-carts");
     let set = |product: &'static str, quantity| {
         let update = carts.update_json("ada", move |siblings| {
@@ -62,7 +62,7 @@ pub async fn run(client: &Client) -> Result<Cart, Error> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
+async fn main() -> Result<()> {
     let client = Client::from_env().await?;
     println!("{:?}", run(&client).await?);
     Ok(())

@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Error, Mirror};
+use quorate_client::{Client, Mirror, Result};
 
 /// Whether a feature is on. A feature without a flag is off.
-fn is_on(flags: &Mirror, name: &str) -> Result<bool, Error> {
+fn is_on(flags: &Mirror, name: &str) -> Result<bool> {
     let flag = flags.get(&format!("flags/{name}"))?;
     flag.map_or(Ok(false), |flag| flag.json())
 }
 
 /// Turns a feature on, and waits until the mirror shows it. Returns how old the mirror may be.
-pub async fn run(client: &Client) -> Result<Duration, Error> {
+pub async fn run(client: &Client) -> Result<Duration> {
     let settings = client.bucket("settings");
     let flags = settings.mirror("flags/").await?;
     settings.put_json("flags/new-checkout", &true).await?;
@@ -26,7 +26,7 @@ pub async fn run(client: &Client) -> Result<Duration, Error> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
+async fn main() -> Result<()> {
     let age = run(&Client::from_env().await?).await?;
     println!("new checkout enabled (maximum staleness {age:?})");
     Ok(())

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Bucket, Client, Error};
+use quorate_client::{Bucket, Client, Result};
 use serde::{Deserialize, Serialize};
 
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
@@ -26,7 +26,7 @@ fn merge(siblings: Vec<Visit>) -> Visit {
 }
 
 /// Handles a request of a visitor. Half an hour begins anew.
-async fn view_page(sessions: &Bucket, id: &str) -> Result<Visit, Error> {
+async fn view_page(sessions: &Bucket, id: &str) -> Result<Visit> {
     let visit = sessions.update_json(id, |siblings| {
         let visit = merge(siblings);
         Visit {
@@ -38,7 +38,7 @@ async fn view_page(sessions: &Bucket, id: &str) -> Result<Visit, Error> {
 }
 
 /// A user logs in, looks at two pages, and logs out. Returns the state before the logout.
-pub async fn run(client: &Client, id: &str) -> Result<Visit, Error> {
+pub async fn run(client: &Client, id: &str) -> Result<Visit> {
     let sessions = client.bucket("sessions");
     let visit = Visit {
         user: "ada".to_owned(),
@@ -52,7 +52,7 @@ pub async fn run(client: &Client, id: &str) -> Result<Visit, Error> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
+async fn main() -> Result<()> {
     let client = Client::from_env().await?;
     println!("{:?}", run(&client, "7d0f1b").await?);
     Ok(())

@@ -21,7 +21,7 @@ impl Bucket {
     /// `local_conditions`.
     ///
     /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// let orders = client.ensure_bucket("orders").group_by("/").await?;
     /// orders
     ///     .batch()

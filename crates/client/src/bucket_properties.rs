@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use quorate_protocol::{BucketAction, BucketKind, PropertyChanges, Request, Response};
+use quorate_protocol::{
+    BucketAction, BucketKind, MissingResource, PropertyChanges, Rejection, Request, Response,
+};
 
 use crate::bucket::Bucket;
 use crate::client::Client;
@@ -246,7 +248,8 @@ impl EnsureBucketRequest {
         let client = self.builder.client;
         let changes = self.builder.request;
         let bucket = client.bucket(self.name);
-        if !is_up_to_date(&bucket.properties().await?.0, &changes) {
+        let current = bucket.manage(BucketAction::Show).await?;
+        if !is_up_to_date(&current, &changes) {
             bucket.manage(BucketAction::Set(changes)).await?;
         }
         Ok(bucket)
@@ -292,14 +295,23 @@ fn is_up_to_date(current: &quorate_protocol::BucketDescription, desired: &Proper
 }
 
 impl Bucket {
-    /// Fetches the bucket's properties, or the cluster's defaults if it was never created.
+    /// Fetches the bucket's properties.
     ///
     /// # Errors
     ///
-    /// Any read error.
+    /// Any read error. [`RejectionKind::BucketNotFound`](crate::RejectionKind::BucketNotFound) if
+    /// the bucket was not created or written to since its last drop.
     #[doc(alias = "describe")]
     pub async fn properties(&self) -> Result<BucketDescription, Error> {
-        self.manage(BucketAction::Show).await.map(BucketDescription)
+        let description = self.manage(BucketAction::Show).await?;
+        if !description.exists() {
+            let bucket = MissingResource::UnknownBucket(description.name);
+            return Err(Error::Rejected {
+                node: "the cluster".to_owned(),
+                rejection: Rejection::NotFound(bucket),
+            });
+        }
+        Ok(BucketDescription(description))
     }
 }
 
@@ -311,7 +323,7 @@ impl Client {
     /// Unspecified properties are unchanged. The `buckets` role is required only for a change.
     ///
     /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// use quorate_client::Kind;
     /// use std::time::Duration;
     ///
@@ -335,7 +347,7 @@ impl Client {
     }
 
     /// Drops a bucket and all its data. The name can be reused immediately. If the bucket was
-    /// created explicitly, writes are rejected until it is created again.
+    /// created explicitly, reads and writes are rejected until it is created again.
     ///
     /// # Errors
     ///

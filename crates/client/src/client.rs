@@ -205,7 +205,7 @@ impl Client {
     /// watches, mirrors or [locks](crate::LockRequest::timeout).
     ///
     /// ```no_run
-    /// # async fn example() -> Result<(), quorate_client::Error> {
+    /// # async fn example() -> quorate_client::Result<()> {
     /// use quorate_client::Client;
     /// use std::time::Duration;
     ///
@@ -226,7 +226,7 @@ impl Client {
     /// and include the trace id in their logs.
     ///
     /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     /// client.with_traceparent(traceparent)?.bucket("users").put("ada", "countess").await?;
     /// # Ok(())

@@ -166,10 +166,14 @@ pub enum ConfigError {
     },
     /// A URL was given instead of a path.
     #[error(
-        "cannot connect to {0}: HTTP URLs are not supported; pass the path to a client.toml, or \
-         use Client::from_env() with `quorate dev`"
+        "cannot connect to {url}: HTTP URLs are not supported; pass the path to a client.toml, \
+         or use Client::from_env() with `quorate dev`"
     )]
-    Url(String),
+    #[non_exhaustive]
+    Url {
+        /// The URL.
+        url: String,
+    },
     /// No endpoint is configured.
     #[error("no endpoints configured; specify at least one QUIC address, such as 127.0.0.1:7401")]
     NoEndpoints,
@@ -295,7 +299,9 @@ impl TryFrom<&str> for ClientConfig {
     /// Reads the configuration file at this path.
     fn try_from(path: &str) -> Result<Self, ConfigError> {
         if path.contains("://") {
-            Err(ConfigError::Url(path.to_owned()))
+            Err(ConfigError::Url {
+                url: path.to_owned(),
+            })
         } else {
             ClientConfig::load(path)
         }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use quorate_transport::{Endpoint, Reloader, TransportSettings};
+use tokio::time::Instant;
 
-use crate::client::{Client, ClusterView, deadline};
+use crate::client::{Client, ClusterView, deadline, remaining};
 use crate::config::{ClientConfig, ConfigError};
 use crate::dial::find_node;
 use crate::error::Error;
@@ -14,6 +15,9 @@ use crate::regions::{DefaultLocalRegion, RegionPolicy};
 
 /// The default connection timeout, used by [`Client::connect`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause before dialling all endpoints again. A busy node rejects a dial immediately.
+const REDIAL_PAUSE: Duration = Duration::from_millis(200);
 
 /// The largest response that the client accepts, in bytes. The client trusts the cluster's own
 /// limits. Memory is allocated as bytes arrive, regardless of the announced length.
@@ -38,15 +42,15 @@ impl Client {
     /// Connects with a [`ClientConfig`] or the path of a `client.toml`.
     ///
     /// ```no_run
-    /// # async fn example() -> Result<(), quorate_client::Error> {
+    /// # async fn example() -> quorate_client::Result<()> {
     /// let client = quorate_client::Client::connect("cluster/client.toml").await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// The client tries the endpoints in order, and fetches the layout from the first that
-    /// responds. Without a configured region, it selects the nearest one. Connecting times out
-    /// after 5 seconds.
+    /// responds. Without a configured region, it selects the nearest one. Each attempt waits 800 ms
+    /// for a node's first packet, and the client retries transient failures for 5 seconds.
     ///
     /// # Errors
     ///
@@ -70,13 +74,13 @@ impl Client {
     /// Those of [`Client::connect`].
     pub async fn connect_timeout(config: ClientConfig, timeout: Duration) -> Result<Client, Error> {
         let deadline = deadline(timeout);
-        let client = Client::open(config, timeout, DefaultLocalRegion::Nearest).await?;
+        let client = Client::open_with_retries(config, deadline).await?;
         client.find_nearest_region(deadline).await;
         Ok(client)
     }
 
-    /// Like [`Client::connect`], for CLI commands. Without a configured region, the local region is
-    /// that of the first listed endpoint.
+    /// Like [`Client::connect`], for CLI commands. It tries each endpoint only once. Without a
+    /// configured region, the local region is that of the first listed endpoint.
     ///
     /// # Errors
     ///
@@ -84,6 +88,26 @@ impl Client {
     #[doc(hidden)]
     pub async fn connect_for_command(config: ClientConfig) -> Result<Client, Error> {
         Client::open(config, CONNECT_TIMEOUT, DefaultLocalRegion::FirstEndpoint).await
+    }
+
+    /// Retries until the deadline, because a node may be starting or stalled.
+    async fn open_with_retries(config: ClientConfig, deadline: Instant) -> Result<Client, Error> {
+        let mut first_error = None;
+        loop {
+            let timeout = remaining(deadline);
+            let result = Client::open(config.clone(), timeout, DefaultLocalRegion::Nearest).await;
+            let error = match result {
+                Err(error) if error.is_retryable() => error,
+                result => return result,
+            };
+            // Keep the first error, because the deadline may interrupt the last attempt.
+            let error = first_error.unwrap_or(error);
+            if remaining(deadline) <= REDIAL_PAUSE {
+                return Err(error);
+            }
+            first_error = Some(error);
+            tokio::time::sleep(REDIAL_PAUSE).await;
+        }
     }
 
     async fn open(

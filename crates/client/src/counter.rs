@@ -111,7 +111,7 @@ impl IncrementRequest {
     /// This rate limiter allows five requests per minute:
     ///
     /// ```no_run
-    /// # async fn example(requests: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(requests: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// use std::time::Duration;
     ///
     /// let increment = requests.counter("192.0.2.7").incr().max(5);

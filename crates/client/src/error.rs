@@ -11,6 +11,17 @@ use crate::dispatch_error::DispatchError;
 use crate::rejection::{RejectionKind, hint};
 use crate::value::Object;
 
+/// A `Result` whose error type defaults to [`Error`].
+///
+/// ```no_run
+/// use quorate_client::{Bucket, Result};
+///
+/// async fn exists(users: &Bucket, name: &str) -> Result<bool> {
+///     Ok(users.get(name).await?.is_some())
+/// }
+/// ```
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// Why a request, or connecting to a cluster, failed.
 ///
 /// [`is_retryable`](Error::is_retryable) indicates whether a retry may succeed.
@@ -23,10 +34,13 @@ use crate::value::Object;
 /// | `Unreachable` | if a node may come back | no | Retry, or fix the reported cause |
 /// | `Rejected`: `Unavailable`, `SessionNotSatisfied` | yes | no | Retry |
 /// | `Rejected`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
+/// | `Rejected`: `BucketNotFound` | no | no | Check the name, or create it with `ensure_bucket` |
+/// | `Rejected`: `LimitExceeded` | no | no | Split the value across several keys |
 /// | `Rejected`: `TooManySiblings` | no | no | Merge the siblings, for example with `update_json` |
 /// | `Rejected`: `Invalid`, `TooLarge`, `PermissionDenied` | no | no | Fix the request or the client's roles |
 /// | `Rejected`: `DiskFull` | no | no | Free disk space, or add nodes |
 /// | `Rejected`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
+/// | `Rejected`: `Other` | no | no | See the message, or upgrade the client |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
 /// | `ConnectionLost`, `TimedOut` | yes | if it is a write | See below |
 /// | `Contended` | yes | no | Retry, or use a counter, set or map |
@@ -43,7 +57,7 @@ use crate::value::Object;
 /// in a bucket of kind multi-value, because its duplicate can only add a sibling.
 ///
 /// ```no_run
-/// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+/// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
 /// match users.put("ada", "countess").await {
 ///     Err(error) if error.is_outcome_unknown() => println!("unknown outcome: {error}"),
 ///     Err(error) if error.is_retryable() => println!("not stored, try again: {error}"),
@@ -368,6 +382,14 @@ mod tests {
         }
     }
 
+    fn unknown_rejection(may_succeed_elsewhere: bool) -> Rejection {
+        Rejection::Unknown(Box::new(quorate_protocol::RejectionEnvelope {
+            encoded: bytes::Bytes::new(),
+            may_succeed_elsewhere,
+            message: Some("bucket is frozen".to_owned()),
+        }))
+    }
+
     fn sample_rejections() -> Vec<Rejection> {
         let text = || "why".to_owned();
         let size = 2;
@@ -393,6 +415,8 @@ mod tests {
             Rejection::PermissionDenied(text()),
             Rejection::ConditionFailed(text()),
             Rejection::Conflict(text()),
+            Rejection::LimitExceeded(text()),
+            Rejection::NotFound(MissingResource::UnknownBucket(text())),
             Rejection::NotFound(MissingResource::Other(text())),
             Rejection::BucketChanged(Box::new(BucketEntry {
                 generation: 1,
@@ -408,6 +432,8 @@ mod tests {
             Rejection::NoReplicas(text()),
             Rejection::blocked(ChangeBlocker::StaleLayout, text()),
             Rejection::NodeRemoved,
+            unknown_rejection(false),
+            unknown_rejection(true),
         ]
     }
 
@@ -509,6 +535,19 @@ mod tests {
         let error = Error::unreachable(vec![revoked(1).with_node("node-1"), revoked(2)]);
         assert_eq!(error.to_string(), "certificate revoked");
         assert!(!error.is_retryable());
+    }
+
+    #[test]
+    fn a_rejection_of_a_later_version_was_not_applied() {
+        for is_transient in [false, true] {
+            let error = Error::Rejected {
+                node: "node-1".to_owned(),
+                rejection: unknown_rejection(is_transient),
+            };
+            assert!(!error.is_outcome_unknown());
+            assert_eq!(error.is_retryable(), is_transient);
+            assert!(error.to_string().starts_with("bucket is frozen"), "{error}");
+        }
     }
 
     #[test]

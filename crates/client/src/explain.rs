@@ -58,7 +58,7 @@ impl ExplainOutput<()> {
 /// siblings remain.
 ///
 /// `Display` and `Serialize` produce the JSON document that the HTTP API returns for
-/// `explain=true`. Later versions may add fields.
+/// `explain=true`. Its content is unstable, and may change in any version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Explanation(pub(crate) quorate_protocol::Explanation);

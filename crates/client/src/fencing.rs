@@ -6,7 +6,7 @@ use crate::explain::ExplainOutput;
 /// [`return_fencing_token`](crate::PutRequest::return_fencing_token).
 ///
 /// ```no_run
-/// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
 /// use quorate_client::Consistency;
 ///
 /// let leaders = client.ensure_bucket("leaders").consistency(Consistency::Linearizable).await?;

@@ -97,7 +97,7 @@ impl Set {
 /// is `name_register`.
 ///
 /// ```no_run
-/// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
 /// use quorate_client::Kind;
 ///
 /// let people = client.ensure_bucket("people").kind(Kind::Map).await?;
@@ -173,7 +173,7 @@ impl Map {
     ///
     /// ```no_run
     /// # use serde_json::json;
-    /// # async fn example(ada: quorate_client::Map) -> Result<(), quorate_client::Error> {
+    /// # async fn example(ada: quorate_client::Map) -> quorate_client::Result<()> {
     /// ada.update(&json!({"name_register": "Ada", "visits_counter": {"increment": 1}})).await?;
     /// # Ok(())
     /// # }

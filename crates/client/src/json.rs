@@ -75,7 +75,7 @@ impl Bucket {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(tags: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(tags: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// use std::collections::BTreeSet;
     ///
     /// let update = tags.update_json("post-1", |siblings: Vec<BTreeSet<String>>| {
@@ -181,35 +181,44 @@ impl<T> fmt::Debug for GetJsonRequest<'_, T> {
     }
 }
 
-/// A return type for the closure of [`Bucket::update_json`].
+/// A return type for the closure of [`Bucket::update_json`]. This trait is sealed.
 #[diagnostic::on_unimplemented(
     message = "invalid return type `{Self}` for an update closure over `Vec<{T}>`",
     note = "return `T`, `Option<T>`, `Result<T, E>` or `Result<Option<T>, E>`"
 )]
-pub trait UpdateOutput<T> {
-    /// Returns the value to store, or `None` to leave the key unchanged.
-    fn value_to_store(&self) -> Option<&T>;
+pub trait UpdateOutput<T>: sealed::Sealed<T> {}
+
+impl<T> UpdateOutput<T> for T {}
+impl<T> UpdateOutput<T> for Option<T> {}
+impl<T, E> UpdateOutput<T> for Result<T, E> {}
+impl<T, E> UpdateOutput<T> for Result<Option<T>, E> {}
+
+mod sealed {
+    pub trait Sealed<T> {
+        /// Returns the value to store, or `None` to leave the key unchanged.
+        fn value_to_store(&self) -> Option<&T>;
+    }
 }
 
-impl<T> UpdateOutput<T> for T {
+impl<T> sealed::Sealed<T> for T {
     fn value_to_store(&self) -> Option<&T> {
         Some(self)
     }
 }
 
-impl<T> UpdateOutput<T> for Option<T> {
+impl<T> sealed::Sealed<T> for Option<T> {
     fn value_to_store(&self) -> Option<&T> {
         self.as_ref()
     }
 }
 
-impl<T, E> UpdateOutput<T> for Result<T, E> {
+impl<T, E> sealed::Sealed<T> for Result<T, E> {
     fn value_to_store(&self) -> Option<&T> {
         self.as_ref().ok()
     }
 }
 
-impl<T, E> UpdateOutput<T> for Result<Option<T>, E> {
+impl<T, E> sealed::Sealed<T> for Result<Option<T>, E> {
     fn value_to_store(&self) -> Option<&T> {
         self.as_ref().ok()?.as_ref()
     }

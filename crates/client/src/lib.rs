@@ -10,7 +10,7 @@
 //! [`Set`], [`Counter`] and [`Map`] are CRDTs, so the cluster merges such updates for you:
 //!
 //! ```no_run
-//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
 //! use quorate_client::Kind;
 //! use std::collections::{BTreeMap, BTreeSet};
 //!
@@ -37,7 +37,7 @@
 //! [counts once](IncrementRequest#retries).
 //!
 //! ```no_run
-//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
 //! use quorate_client::{Consistency, Kind};
 //!
 //! let views = client.ensure_bucket("views").kind(Kind::Counter).await?;
@@ -65,7 +65,7 @@
 //!
 //! ```no_run
 //! # async fn send_invoices(fencing_token: u64) {}
-//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
 //! use quorate_client::{Consistency, Error};
 //! use std::time::Duration;
 //!
@@ -92,7 +92,7 @@
 //! merged value, and [`GetJsonRequest::resolve`] and [`Range::resolve`] only return it.
 //!
 //! ```no_run
-//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
 //! use std::collections::BTreeSet;
 //!
 //! type Badges = BTreeSet<String>;
@@ -172,7 +172,7 @@
 //! An increment is safe to retry for about a minute, if you resend the *same* request:
 //!
 //! ```no_run
-//! # async fn example(views: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+//! # async fn example(views: quorate_client::Bucket) -> quorate_client::Result<()> {
 //! let increment = views.counter("home").incr(); // clones share its operation id
 //! let total = match increment.clone().await {
 //!     Err(error) if error.is_retryable() => increment.as_retry().await?,
@@ -257,8 +257,10 @@
 //!
 //! # Compatibility
 //!
-//! Code that uses the documented API compiles with later 0.x versions, and older clients work with
-//! newer clusters. The public types are independent of the wire protocol.
+//! Code that uses the documented API compiles with later 0.x versions. The client works with nodes
+//! up to two minor versions older or newer. After an upgrade, nodes may reject a stored [`Context`]
+//! or [`Session`], but never misread it. The content of an [`Explanation`] is unstable. The public
+//! types are independent of the wire protocol.
 
 // Module overview:
 //
@@ -329,7 +331,7 @@ pub use context::{Context, ParseContextError};
 pub use counter::{Counter, IncrementRequest};
 pub use crdt::CrdtUpdateRequest;
 pub use entry::{CrdtValue, Entry};
-pub use error::Error;
+pub use error::{Error, Result};
 pub use explain::{ExplainOutput, ExplainRequest, Explanation};
 pub use fencing::{FencedOutput, FencedRequest};
 pub use handles::{Flag, Map, Register, Set};
@@ -337,7 +339,7 @@ pub use json::{GetJsonRequest, UpdateJsonRequest, UpdateOutput};
 pub use listing::Range;
 pub use lock::{Lock, LockRequest};
 pub use quorum::{IntoQuorum, Quorum};
-pub use reads::{GetAllRequest, GetRequest};
+pub use reads::{GetAllJsonRequest, GetAllRequest, GetRequest};
 pub use rejection::RejectionKind;
 pub use session::{ParseSessionError, Session};
 pub use ttl::Ttl;

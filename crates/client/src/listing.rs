@@ -33,7 +33,7 @@ impl Bucket {
     /// Lists keys in byte order. Await the [`Range`] to collect them, or stream it.
     ///
     /// ```no_run
-    /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// let first: Vec<String> = users.keys().limit(10).await?;
     ///
     /// let mut keys = users.keys().prefix("a");
@@ -59,7 +59,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # #[derive(serde::Deserialize)] struct Order { total: u32 }
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// let orders = client.ensure_bucket("orders").group_by("/").await?;
     /// let newest = orders.range().prefix("ada/").reverse().limit(10);
     /// let last: Vec<(String, Order)> = newest.json().await?;
@@ -134,7 +134,7 @@ impl<T: DeserializeOwned + 'static> Range<(String, T)> {
     /// Calls `merge` for each key that has different siblings. Nothing is stored.
     ///
     /// ```no_run
-    /// # async fn example(scores: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(scores: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// let highest = |siblings: Vec<u32>| siblings.into_iter().max().unwrap_or(0);
     /// let scores: Vec<(String, u32)> = scores.range().json().resolve(highest).await?;
     /// # Ok(())

@@ -45,7 +45,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn send_invoices(token: u64) {}
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// use quorate_client::Consistency;
     /// use std::time::Duration;
     ///

@@ -202,7 +202,7 @@ macro_rules! idempotency_options {
         ///
         /// Also call [`as_retry`](Self::as_retry) if the id may have been sent before, for example
         /// before a restart. That is safe on a first attempt too. A counter remembers an id for two
-        /// minutes, or for a day with `as_retry`, and stores up to 1 MiB of ids.
+        /// minutes, or for a day with `as_retry`, and stores up to 4 MiB of ids.
         #[doc(alias = "idempotency_key")]
         pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
             self.builder.mark_set("op_id");

@@ -24,7 +24,7 @@ pub enum Quorum {
 /// other name fails the request with [`Error::InvalidRequest`](crate::Error::InvalidRequest).
 ///
 /// ```no_run
-/// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+/// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
 /// users.put("ada", "countess").w(2).await?;
 /// users.get("ada").r("quorum").await?;
 /// # Ok(())

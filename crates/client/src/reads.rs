@@ -9,6 +9,7 @@ use quorate_protocol::{
     Action, BucketAction, BucketKind, ExpirySpec, Get, KeyResponse, KeyWrite, Options, Request,
     Write,
 };
+use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
@@ -31,7 +32,7 @@ impl Bucket {
     /// [`map`](Self::map) handles instead.
     ///
     /// ```no_run
-    /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// if let Some(object) = users.get("ada").r(1).await? {
     ///     println!("{}", object.text()?);
     /// }
@@ -54,7 +55,7 @@ impl Bucket {
     }
 
     /// Reads several keys concurrently. Resolves to a `BTreeMap<String, Object>` of those that
-    /// exist.
+    /// exist. Add [`json`](GetAllRequest::json) to deserialize them.
     #[doc(alias("get_many", "multi_get", "batch_get"))]
     pub fn get_all(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> GetAllRequest {
         GetAllRequest {
@@ -143,6 +144,27 @@ pub struct GetAllRequest {
 }
 
 impl GetAllRequest {
+    /// Deserializes each value with [`Object::json`].
+    ///
+    /// A key with different siblings is an error, unless you add
+    /// [`resolve`](GetAllJsonRequest::resolve).
+    ///
+    /// ```no_run
+    /// # async fn example(scores: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// use std::collections::BTreeMap;
+    ///
+    /// let scores: BTreeMap<String, u32> = scores.get_all(["ada", "bob"]).json().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn json<'a, T: DeserializeOwned>(self) -> GetAllJsonRequest<'a, T> {
+        GetAllJsonRequest {
+            builder: self.builder,
+            keys: self.keys,
+            resolver: None,
+        }
+    }
+
     get_options!();
 
     async fn run(mut self) -> Result<BTreeMap<String, Object>, Error> {
@@ -174,6 +196,67 @@ impl IntoFuture for GetAllRequest {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
+    }
+}
+
+type Resolver<'a, T> = Box<dyn FnMut(Vec<T>) -> T + Send + 'a>;
+
+/// A read of several JSON values, created by [`GetAllRequest::json`]. Await it to get a
+/// `BTreeMap<String, T>` of the keys that exist.
+///
+/// It fails with [`Error::Siblings`] if a key has different siblings and no
+/// [resolver](Self::resolve) is set, or with [`Error::Decode`] if a value is not a `T`.
+#[must_use = "requests do nothing unless awaited"]
+pub struct GetAllJsonRequest<'a, T> {
+    /// The template for each read, with an empty key.
+    builder: RequestBuilder<KeyRead>,
+    keys: BTreeSet<String>,
+    resolver: Option<Resolver<'a, T>>,
+}
+
+impl<'a, T: DeserializeOwned> GetAllJsonRequest<'a, T> {
+    /// Calls `merge` for each key that has different siblings. Nothing is stored.
+    pub fn resolve(mut self, merge: impl FnMut(Vec<T>) -> T + Send + 'a) -> Self {
+        self.builder.mark_set("resolve");
+        self.resolver = Some(Box::new(merge));
+        self
+    }
+
+    get_options!();
+
+    async fn run(mut self) -> Result<BTreeMap<String, T>, Error> {
+        let request = GetAllRequest {
+            builder: self.builder,
+            keys: self.keys,
+        };
+        let objects = request.await?;
+        let mut values = BTreeMap::new();
+        for (key, object) in objects {
+            let value = match &mut self.resolver {
+                Some(merge) => object.resolve(merge)?,
+                None => object.json()?,
+            };
+            values.insert(key, value);
+        }
+        Ok(values)
+    }
+}
+
+impl<'a, T: DeserializeOwned + 'a> IntoFuture for GetAllJsonRequest<'a, T> {
+    type Output = Result<BTreeMap<String, T>, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl<T> fmt::Debug for GetAllJsonRequest<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GetAllJsonRequest")
+            .field("builder", &self.builder)
+            .field("keys", &self.keys)
+            .finish_non_exhaustive()
     }
 }
 
@@ -250,7 +333,7 @@ impl RequestBuilder<KeyRead> {
         let description = bucket.manage(BucketAction::Show).await?;
         // Skip the check for an unused bucket, because its kind is not fixed until it is created or
         // written to.
-        if (description.has_fixed_kind() || description.version > 0)
+        if description.exists()
             && let Ok(actual) = description.kind.parse()
         {
             lock_cache().insert(description.name, actual);

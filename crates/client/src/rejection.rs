@@ -11,8 +11,13 @@ pub enum RejectionKind {
     ConditionFailed,
     /// The request conflicts with the current state, such as an existing bucket's kind.
     Conflict,
-    /// The requested resource does not exist.
+    /// The bucket does not exist, or the request needs an explicitly created one. A missing key is
+    /// not an error.
+    BucketNotFound,
+    /// Another resource does not exist, such as a keyspace.
     NotFound,
+    /// The write would grow a stored value beyond a limit, such as the number of items in a set.
+    LimitExceeded,
     /// The write would exceed the sibling count or size limit.
     TooManySiblings,
     /// The value or its metadata is too large.
@@ -30,15 +35,20 @@ pub enum RejectionKind {
     Unavailable,
     /// The cluster has no node in the bucket's regions, or its last nodes there are leaving.
     NoReplicas,
+    /// A node of a later version gave a reason that this client does not know. If that reason is
+    /// transient, the kind is [`Unavailable`](RejectionKind::Unavailable) instead.
+    Other,
 }
 
 impl RejectionKind {
     pub(crate) fn from_rejection(reason: &Rejection) -> RejectionKind {
         match reason {
+            _ if reason.is_bucket_not_found() => RejectionKind::BucketNotFound,
             Rejection::ConditionFailed(_) => RejectionKind::ConditionFailed,
             Rejection::Conflict(_) => RejectionKind::Conflict,
             Rejection::ChangeBlocked(_) if reason.is_conflict() => RejectionKind::Conflict,
             Rejection::NotFound(_) => RejectionKind::NotFound,
+            Rejection::LimitExceeded(_) => RejectionKind::LimitExceeded,
             Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
                 RejectionKind::TooManySiblings
             }
@@ -67,6 +77,8 @@ impl RejectionKind {
             Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockSkew(_) => {
                 RejectionKind::Unavailable
             }
+            Rejection::Unknown(_) if reason.may_succeed_elsewhere() => RejectionKind::Unavailable,
+            Rejection::Unknown(_) => RejectionKind::Other,
         }
     }
 

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 /// # async fn example(client: quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// use quorate_client::Session;
 ///
-/// let session = Session::default();
+/// let session = Session::new();
 /// client.in_session(&session).bucket("users").put("ada", "countess").await?;
 /// let cookie = session.to_string();
 ///
@@ -57,6 +57,12 @@ type TokensByKey = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 struct SessionEntry(Bytes);
 
 impl Session {
+    /// Starts an empty session.
+    #[must_use]
+    pub fn new() -> Self {
+        Session::default()
+    }
+
     fn lock_tokens(&self) -> MutexGuard<'_, TokensByKey> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -131,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_response_token_replaces_only_the_tokens_sent_with_its_request() {
-        let session = Session::default();
+        let session = Session::new();
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         session.store("b", "k", &[], bytes("first"));
         // Two concurrent requests.

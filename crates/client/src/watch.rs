@@ -18,13 +18,25 @@ use crate::error::Error;
 use crate::stream::{SyncFuture, stream_methods};
 
 /// An event of a [`Watch`].
+///
+/// Later versions may add variants and fields, so match with `..` and ignore unknown events.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum WatchEvent {
     /// The current value of a key.
-    Value(Entry),
-    /// This key was deleted, has expired, or never existed.
-    Absent(String),
+    #[non_exhaustive]
+    Value {
+        /// The key and its value.
+        entry: Entry,
+    },
+    /// A key was deleted, has expired, or never existed.
+    #[non_exhaustive]
+    Absent {
+        /// The key.
+        key: String,
+    },
     /// All initial values have been delivered. Sent once.
+    #[non_exhaustive]
     Ready,
 }
 
@@ -71,10 +83,12 @@ impl Stream for Watch {
         let (event, subscription) = result?;
         *self = Watch::new(Ok(subscription));
         Poll::Ready(Some(Ok(match event {
-            Event::Key(key, Some(state)) => {
-                WatchEvent::Value(decode_entry(&key, state.content.clone())?)
-            }
-            Event::Key(key, None) => WatchEvent::Absent(key.to_string()),
+            Event::Key(key, Some(state)) => WatchEvent::Value {
+                entry: decode_entry(&key, state.content.clone())?,
+            },
+            Event::Key(key, None) => WatchEvent::Absent {
+                key: key.to_string(),
+            },
             Event::Ready => WatchEvent::Ready,
         })))
     }
@@ -137,15 +151,15 @@ impl Bucket {
     /// reads.
     ///
     /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// use quorate_client::WatchEvent;
     ///
     /// let mut watch = client.bucket("settings").watch("currency");
     /// while let Some(event) = watch.try_next().await? {
     ///     match event {
-    ///         WatchEvent::Value(entry) => println!("{}", entry.text()?),
-    ///         WatchEvent::Absent(_) => println!("not set"),
-    ///         WatchEvent::Ready => {}
+    ///         WatchEvent::Value { entry, .. } => println!("{}", entry.text()?),
+    ///         WatchEvent::Absent { .. } => println!("not set"),
+    ///         _ => {}
     ///     }
     /// }
     /// # Ok(())
@@ -174,7 +188,7 @@ impl Bucket {
     /// This waits for the initial values without a timeout.
     ///
     /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// let flags = client.bucket("settings").mirror("flags/").await?;
     /// if let Some(flag) = flags.get("flags/new-checkout")? {
     ///     println!("{}, at most {:?} old", flag.json::<bool>()?, flags.age());

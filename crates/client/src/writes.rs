@@ -23,7 +23,7 @@ impl Bucket {
     /// [context](PutRequest::context) of a read:
     ///
     /// ```no_run
-    /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// let context = users.get("ada").await?.map(|object| object.context);
     /// users.put("ada", "countess").context(context).await?;
     /// # Ok(())
@@ -46,7 +46,7 @@ impl Bucket {
     /// `Duration` from 1 second to 10 years, or a [`Ttl`]. Resolves to whether the key exists.
     ///
     /// ```no_run
-    /// # async fn example(carts: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// # async fn example(carts: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// use std::time::Duration;
     ///
     /// if !carts.expire("ada", Duration::from_secs(24 * 3600)).await? {

@@ -284,7 +284,7 @@ async fn a_repeated_name_in_the_metadata_is_rejected() {
 #[tokio::test]
 async fn listings_and_watches_in_a_session_are_rejected() {
     let (node, _) = MockNode::bucket(written());
-    let client = Client::in_process(node.clone()).in_session(&Session::default());
+    let client = Client::in_process(node.clone()).in_session(&Session::new());
     let bucket = client.bucket("b");
     let rejected = |error| assert!(matches!(error, Some(Error::InvalidRequest { .. })));
     rejected(bucket.keys().await.err());

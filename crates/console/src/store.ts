@@ -67,8 +67,20 @@ function check({ error }: Result) {
   if (error) throw new Problem(error);
 }
 
+/** Returns a bucket's kind. For a missing bucket, this is the kind that a first write gives it. */
+async function kindOf(bucket: string): Promise<Kind> {
+  try {
+    return (await get<Bucket>(paths.bucket(bucket))).kind;
+  } catch (error) {
+    if (error instanceof Problem && error.body.type.endsWith(":bucket-not-found")) {
+      return "multi-value";
+    }
+    throw error;
+  }
+}
+
 export async function read(bucket: string, key: string): Promise<Found> {
-  const { kind } = await get<Bucket>(paths.bucket(bucket));
+  const kind = await kindOf(bucket);
   const result = await batch({ op: "get", bucket, key });
   if (!result.error?.type.endsWith(":key-not-found")) check(result);
   return foundIn(kind, result);

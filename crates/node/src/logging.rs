@@ -149,6 +149,8 @@ impl From<&Rejection> for Cause {
             Rejection::PermissionDenied(_) => Cause::abnormal("permission denied"),
             Rejection::NoReplicas(_) => Cause::expected("keyspace has no replicas"),
             Rejection::NotFound(_) => Cause::expected("not found"),
+            Rejection::LimitExceeded(_) => Cause::expected("limit exceeded"),
+            Rejection::Unknown(_) => Cause::abnormal("rejected by a node of a later version"),
             Rejection::ConditionFailed(_)
             | Rejection::Conflict(_)
             | Rejection::BucketMismatch(_)

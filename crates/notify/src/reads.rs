@@ -3,10 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Backoff, KeyContent, KeyResponse, Response};
+use quorate_protocol::{Backoff, KeyContent, KeyResponse, Options, Response};
 
 /// The retry backoff for failed requests.
 pub(crate) const BACKOFF: Backoff = Backoff::from_millis(25, 1_600);
+
+/// The options of a watcher's reads. A watch outlasts a drop of its bucket: it reports the keys as
+/// absent, and resumes when the bucket is created again.
+pub(crate) fn read_options() -> Options {
+    Options {
+        allow_missing_bucket: true,
+        ..Options::default()
+    }
+}
 
 /// The result of a session read, and the updated session. `None` if the read failed.
 pub(crate) fn parse_session_read(response: Response) -> Option<(Option<KeyContent>, Bytes)> {

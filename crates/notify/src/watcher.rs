@@ -19,12 +19,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    Get, Header, KeyContent, KeyResponse, LIST_KEYS_DEFAULT, ListRequest, Options, Rejection,
-    Request, Response,
+    Get, Header, KeyContent, KeyResponse, LIST_KEYS_DEFAULT, ListRequest, Rejection, Request,
+    Response,
 };
 use tokio::sync::OnceCell;
 
-use crate::reads::{BACKOFF, expiry_reread_delay, is_same_version, parse_session_read};
+use crate::reads::{
+    BACKOFF, expiry_reread_delay, is_same_version, parse_session_read, read_options,
+};
 use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 
 /// The interval between resync checks of a key watch.
@@ -442,6 +444,7 @@ impl Watcher {
                 limit: LIST_KEYS_DEFAULT,
                 bytes_max: PAGE_BYTES,
                 values: true,
+                options: read_options(),
                 ..ListRequest::default()
             }),
         })
@@ -494,7 +497,7 @@ impl Watcher {
     }
 
     fn get_request(&self, key: &str) -> Request {
-        Request::Get(Get::new(&self.bucket, key, Options::default()))
+        Request::Get(Get::new(&self.bucket, key, read_options()))
     }
 
     /// Returns the state of a key, which must have been flagged earlier.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_protocol::{Get, Header, Notification, Options, Rejection, Request, Response, Topic};
+use quorate_protocol::{Get, Header, Notification, Rejection, Request, Response, Topic};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -18,7 +18,7 @@ use crate::backlogs::{POLL_WAIT, POLL_WAIT_MAX};
 use crate::cluster::ClusterClient;
 use crate::cursor::{Cursor, Event};
 use crate::feed::{Feed, FeedCredentials, FeedEvent};
-use crate::reads::{BACKOFF, parse_session_read};
+use crate::reads::{BACKOFF, parse_session_read, read_options};
 use crate::target::{Target, WatchError};
 use crate::throttle::Throttle;
 use crate::watcher::{SESSION_TIMEOUT, Watcher};
@@ -126,7 +126,7 @@ impl Reader {
         };
         let mut failures = 0;
         loop {
-            let get = Request::Get(Get::new(bucket, key, Options::default()));
+            let get = Request::Get(Get::new(bucket, key, read_options()));
             match self.cluster.send_request(header.clone(), get).await {
                 Response::Rejected(rejection)
                     if rejection != Rejection::SessionNotSatisfied

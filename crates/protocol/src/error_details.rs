@@ -29,6 +29,8 @@ pub enum MissingResource {
     Generation(String),
     /// Any other resource. Holds the complete message.
     Other(String),
+    /// A bucket to show or drop, by name. Creating it is no remedy.
+    UnknownBucket(String),
 }
 
 /// Why a bucket is considered missing.
@@ -58,6 +60,7 @@ impl fmt::Display for MissingResource {
                 };
                 write!(f, "bucket not found: '{name}' {cause}")
             }
+            Self::UnknownBucket(name) => write!(f, "bucket not found: '{name}'"),
             Self::Keyspace(name) => write!(f, "keyspace not found: '{name}'"),
             Self::Generation(name) => write!(f, "bucket generation not found: '{name}'"),
             Self::Other(message) => f.write_str(message),

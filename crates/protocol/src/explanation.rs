@@ -35,7 +35,7 @@ pub fn reserve_floor(reserve_bytes: u64) -> u64 {
     (reserve_bytes - reserve_bytes / 4).min(FLOOR_BYTES_MAX)
 }
 
-/// The coordinator's trace of one request.
+/// The coordinator's trace of one request. Unstable: it may change in any version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -135,7 +135,7 @@ pub struct TraceStep {
     pub at_us: u64,
     /// The type of the step.
     pub kind: StepKind,
-    /// A human-readable description. Not stable across versions; match on `kind` instead.
+    /// A human-readable description.
     pub description: String,
     /// The live dots in the message.
     #[cfg_attr(test, proptest(strategy = "few()"))]

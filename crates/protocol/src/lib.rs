@@ -140,7 +140,8 @@ pub use request::{
     SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, VALUE_BYTES_MAX,
 };
 pub use response::{
-    DescribeResponse, ExplainResponse, KeyResponse, Rejection, Response, SessionResponse,
+    DescribeResponse, ExplainResponse, KeyResponse, Rejection, RejectionEnvelope, Response,
+    SessionResponse,
 };
 pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
 pub use trace::Trace;

@@ -34,7 +34,7 @@ use crate::value::Value;
 ///
 /// **Until the first release, increment it whenever a row or a message changes.** After that it is
 /// frozen, and feature levels gate each change, because a rolling upgrade needs equal versions.
-pub const FORMAT: u32 = 21;
+pub const FORMAT: u32 = 22;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -258,7 +258,7 @@ pub enum ReplicaReply {
     /// The digest of the record's live dots.
     Digest(#[serde(with = "crate::ids::sixteen_bytes")] [u8; 16]),
     /// The replica rejected the request and changed nothing.
-    Rejected(Rejection),
+    Rejected(#[serde(with = "crate::response::envelope")] Rejection),
     /// The keys of a scan.
     Scanned(ScanPage),
     /// The merged bucket table entry, which is now on disk.

@@ -53,6 +53,9 @@ pub struct Options {
     /// as long as replicas can exchange the record. It requires the role `buckets`, and must be a
     /// single put, CRDT update or Redis restore.
     pub allow_oversized: bool,
+    /// Whether a get or listing treats a missing bucket as empty, instead of being rejected with
+    /// "bucket not found". Watches, backups and Redis clients need this to outlast a drop.
+    pub allow_missing_bucket: bool,
 }
 
 impl Options {

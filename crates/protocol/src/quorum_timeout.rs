@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::de::value::StrDeserializer;
+use serde::{Deserialize, Deserializer, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
@@ -25,11 +26,27 @@ pub struct QuorumTimeout {
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionReplicas>,
     /// The reason why replicas rejected the request. `None` if none did.
+    #[serde(deserialize_with = "deserialize_cause")]
     pub rejected_for: Option<QuorumFailureCause>,
+}
+
+/// Decodes an unknown cause from a later version as [`QuorumFailureCause::Rejected`], so that the
+/// receiver still learns whether the write may have happened.
+fn deserialize_cause<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<QuorumFailureCause>, D::Error> {
+    let Some(name) = Option::<&str>::deserialize(deserializer)? else {
+        return Ok(None);
+    };
+    let cause = QuorumFailureCause::deserialize(StrDeserializer::<D::Error>::new(name));
+    Ok(Some(cause.unwrap_or(QuorumFailureCause::Rejected)))
 }
 
 /// The reason why a request missed its quorum. If replicas fail for different reasons, the later
 /// variant takes precedence.
+///
+/// Earlier versions decode a new variant only if it has no data. Put its details into new fields of
+/// [`QuorumTimeout`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum QuorumFailureCause {
@@ -131,5 +148,35 @@ impl fmt::Display for QuorumTimeout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let outcome = outcome_text(self.may_have_written);
         write!(f, "{}; {outcome}", self.summary())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    #[derive(Serialize)]
+    enum FutureCause {
+        DisksFull,
+        QuotaExceeded,
+    }
+
+    #[test]
+    fn a_future_cause_does_not_hide_the_outcome() {
+        for (future, cause) in [
+            (FutureCause::DisksFull, QuorumFailureCause::DisksFull),
+            (FutureCause::QuotaExceeded, QuorumFailureCause::Rejected),
+        ] {
+            for may_have_written in [false, true] {
+                let regions: Vec<RegionReplicas> = Vec::new();
+                let fields = (1, 0, false, may_have_written, regions, &future, "new field");
+                let expected = QuorumTimeout {
+                    rejected_for: Some(cause),
+                    ..QuorumTimeout::no_response(false, may_have_written)
+                };
+                assert_eq!(codec::from_bytes(&codec::to_bytes(&fields)), Ok(expected));
+            }
+        }
     }
 }

@@ -30,10 +30,11 @@ pub(crate) fn write_one(key: KeyWrite, options: Options) -> Request {
     Request::Write(Write { keys, options })
 }
 
-/// Returns default options with the read quorum `r`.
+/// Returns the options of a checker's read with the quorum `r`. A dropped bucket reads as empty.
 pub(crate) fn read_options(r: Quorum) -> Options {
     Options {
         r: Some(r),
+        allow_missing_bucket: true,
         ..Options::default()
     }
 }

@@ -8,7 +8,7 @@ use quorate_testing::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-type Result = std::result::Result<(), Error>;
+type Result = quorate_client::Result<()>;
 
 fn union(siblings: Vec<BTreeSet<u32>>) -> BTreeSet<u32> {
     siblings.into_iter().flatten().collect()
@@ -59,6 +59,26 @@ async fn siblings_are_an_error_unless_the_program_resolves_them() -> Result {
     numbers.put("text", "no JSON").await?;
     let read = numbers.get_json::<BTreeSet<u32>>("text").await;
     assert!(matches!(read, Err(Error::Decode { .. })), "{read:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn get_all_deserializes_and_resolves_json_values() -> Result {
+    let cluster = Cluster::start(3);
+    let scores = cluster.client().bucket("scores");
+    scores.put_json("ada", &1).await?;
+    scores.put_json("bob", &2).await?;
+    let all = || scores.get_all(["ada", "bob", "absent"]);
+    let expected = |ada: u32, bob: u32| BTreeMap::from([("ada".into(), ada), ("bob".into(), bob)]);
+    assert_eq!(all().json::<u32>().await?, expected(1, 2));
+    let read = all().json::<String>().await;
+    assert!(matches!(read, Err(Error::Decode { .. })), "{read:?}");
+
+    scores.put_json("bob", &3).context(None).await?;
+    let read = all().json::<u32>().await;
+    assert!(matches!(read, Err(Error::Siblings(_))), "{read:?}");
+    let sum = |siblings: Vec<u32>| siblings.iter().sum();
+    assert_eq!(all().json().resolve(sum).await?, expected(1, 5));
     Ok(())
 }
 
@@ -155,7 +175,14 @@ async fn ensure_creates_a_bucket_or_changes_it() -> Result {
         "{error}"
     );
     client.drop_bucket(plain.name()).await?;
-    assert!(!plain.properties().await?.is_created());
+    for error in [
+        plain.properties().await.unwrap_err(),
+        plain.get("k").await.unwrap_err(),
+        plain.keys().await.unwrap_err(),
+        client.bucket("unused").properties().await.unwrap_err(),
+    ] {
+        assert_eq!(error.rejection(), Some(RejectionKind::BucketNotFound));
+    }
     Ok(())
 }
 
@@ -491,7 +518,7 @@ async fn an_option_without_an_effect_is_rejected() -> Result {
     let seen = b.put("k", "before").await?;
     let before = b.get("k").await?;
     let put = || b.put("k", "v");
-    let session = Session::default();
+    let session = Session::new();
     let in_session = client.in_session(&session).bucket("b");
     let later = Ttl::until_ms(4_000_000_000_000);
 

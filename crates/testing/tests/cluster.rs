@@ -97,7 +97,7 @@ async fn counters_work_and_clusters_are_independent() -> Result<(), Error> {
 #[tokio::test]
 async fn a_session_never_reads_less_than_it_has_seen() -> Result<(), Error> {
     let cluster = Cluster::start(3);
-    let session = Session::default();
+    let session = Session::new();
     let at = |node| cluster.client_at(node).in_session(&session);
     let one = Quorum::Count(1);
     cluster.isolate(3);

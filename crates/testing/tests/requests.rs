@@ -45,6 +45,7 @@ async fn every_read_applies_its_quorum() -> TestResult {
         bucket.get("k");
         bucket.get_json::<u32>("k");
         bucket.get_all(["k"]);
+        bucket.get_all(["k"]).json::<u32>();
         bucket.counter("k").get();
         bucket.set("k").get();
         map.get::<serde_json::Value>();
@@ -195,7 +196,7 @@ async fn cancelling_next_loses_no_item() -> TestResult {
     let events: Vec<_> = watch.take(2).try_collect().await?;
     assert!(matches!(
         events[..],
-        [WatchEvent::Value(_), WatchEvent::Ready]
+        [WatchEvent::Value { .. }, WatchEvent::Ready { .. }]
     ));
     Ok(())
 }

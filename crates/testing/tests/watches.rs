@@ -15,11 +15,12 @@ async fn next(watch: &mut Watch) -> Result<String, Error> {
     let event = tokio::time::timeout(SOON, watch.next()).await;
     Ok(
         match event.expect("an event").expect("the watch is open")? {
-            WatchEvent::Value(entry) => {
+            WatchEvent::Value { entry, .. } => {
                 format!("{}={}", entry.key, entry.json::<serde_json::Value>()?)
             }
-            WatchEvent::Absent(key) => format!("{key} absent"),
-            WatchEvent::Ready => "ready".to_owned(),
+            WatchEvent::Absent { key, .. } => format!("{key} absent"),
+            WatchEvent::Ready { .. } => "ready".to_owned(),
+            other => panic!("unknown event: {other:?}"),
         },
     )
 }
@@ -27,7 +28,8 @@ async fn next(watch: &mut Watch) -> Result<String, Error> {
 #[tokio::test]
 async fn a_watch_reports_puts_deletes_expiry_and_the_drop_of_its_bucket() -> Result<(), Error> {
     let cluster = Cluster::start(3);
-    let bucket = cluster.client().bucket("b");
+    // The drop of an explicit bucket makes ordinary reads fail with "bucket not found".
+    let bucket = cluster.client().ensure_bucket("b").await?;
     bucket.put("k1", "1").await?;
     let mut watch = cluster.client_at(2).bucket("b").watch_prefix("k");
     assert_eq!(

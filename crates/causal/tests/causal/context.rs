@@ -80,7 +80,7 @@ fn every_flipped_bit_is_detected() {
                 let mut altered = sealed.to_vec();
                 altered[at] ^= 1 << bit;
                 let expected = match at {
-                    0 => ContextError::Malformed,
+                    0 => ContextError::UnsupportedFormat(altered[0]),
                     1..=4 => ContextError::Foreign,
                     _ => ContextError::Forged,
                 };
@@ -195,6 +195,7 @@ fn a_secret_is_not_printed() {
 fn errors_mention_the_context() {
     for rejection in [
         ContextError::Malformed,
+        ContextError::UnsupportedFormat(2),
         ContextError::Foreign,
         ContextError::Forged,
     ] {
@@ -204,8 +205,8 @@ fn errors_mention_the_context() {
 
 #[test]
 fn the_encoding_of_a_sealed_context_does_not_change() {
-    // A client may keep a context while the cluster is upgraded, so every later version must open
-    // these bytes.
+    // A client may keep a context while the cluster is upgraded, so a later version must open these
+    // bytes with the same meaning, or reject them by their format.
     let golden = concat!(
         "01",                               // format
         "a6aeddc0",                         // id of the secret

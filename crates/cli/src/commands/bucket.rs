@@ -5,7 +5,7 @@ use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Rejection, SupersededGenerations, format_ttl,
+    Rejection, format_ttl,
 };
 use quorate_ring::{Layout, Replication, is_user_keyspace_name};
 use serde_json::json;
@@ -314,10 +314,7 @@ async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescript
         .manage(BucketAction::Show)
         .await
         .map_err(bucket_failure)?;
-    if bucket.has_fixed_kind()
-        || bucket.version > 0
-        || SupersededGenerations::parse_name(name).is_some()
-    {
+    if bucket.exists() {
         return Ok(bucket);
     }
     // The node may not have seen the bucket's first write yet, so check for keys.

@@ -154,7 +154,10 @@ impl ExportArgs {
                     .bucket(name)
                     .keys()
                     .limit(1)
-                    .options(self.read.into_options(Options::default()))
+                    .options(self.read.into_options(Options {
+                        allow_missing_bucket: true,
+                        ..Options::default()
+                    }))
                     .timeout(self.timeout.timeout)
                     .await?;
                 !keys.is_empty()

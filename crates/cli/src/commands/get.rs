@@ -17,7 +17,7 @@ use crate::request::KeyArgs;
 ///
 /// A single value is printed verbatim. On a terminal, control characters are escaped and a newline
 /// is appended. Counters, sets and maps use the format of their own commands, and Redis values are
-/// printed as JSON. The exit code is 3 if the key does not exist.
+/// printed as JSON. The exit code is 3 if the key or the bucket does not exist.
 ///
 /// If the key has siblings, they are listed on standard error and the exit code is 6. With -o json,
 /// all siblings are printed with their context and metadata, and the exit code is 0.

@@ -386,7 +386,11 @@ async fn store_line(
                 }
                 // These rejections affect only this line, so it can be skipped. Other rejections
                 // would affect every line.
-                Some(rejection @ (Rejection::TooLarge { .. } | Rejection::Conflict(_))) => {
+                Some(
+                    rejection @ (Rejection::TooLarge { .. }
+                    | Rejection::LimitExceeded(_)
+                    | Rejection::Conflict(_)),
+                ) => {
                     break LineOutcome::Bad(rejection.to_string());
                 }
                 // The value has expired by the cluster's clock, or its expiry is too far in the

@@ -3,7 +3,7 @@
 use std::io;
 
 use quorate_backup::StoredValue;
-use quorate_client::Range;
+use quorate_client::{Range, RejectionKind};
 use quorate_protocol::Options;
 use serde_json::json;
 
@@ -178,9 +178,12 @@ async fn print_range<T>(
     };
     let _ = writer.write(chunk.into_bytes(), last).await;
     let WriterStats { last, result } = writer.finish();
-    let outcome = match result {
-        Ok(()) => outcome.map_err(|error| error.to_string()),
-        Err(error) => Err(format!("failed to write output: {error}")),
+    let outcome = match (result, outcome) {
+        (Err(error), _) => Err(format!("failed to write output: {error}")),
+        (Ok(()), Err(error)) if error.rejection() == Some(RejectionKind::BucketNotFound) => {
+            return Err(Failure::from_client_error(&error));
+        }
+        (Ok(()), outcome) => outcome.map_err(|error| error.to_string()),
     };
     outcome.map_err(|reason| match last {
         Some(last) => Failure::new(format!("{reason}\n{}", resume_hint(&last))),

@@ -60,16 +60,18 @@ impl WatchArgs {
                     Err(error) => break Err(Failure::from_client_error(&error)),
                 };
                 let text = match (event, format) {
-                    (WatchEvent::Value(entry), _) => entry_lines(&self.bucket, entry, format),
-                    (WatchEvent::Absent(key), Format::Table) => {
+                    (WatchEvent::Value { entry, .. }, _) => {
+                        entry_lines(&self.bucket, entry, format)
+                    }
+                    (WatchEvent::Absent { key, .. }, Format::Table) => {
                         format!("{}\t(absent)\n", output::quoted(&key))
                     }
-                    (WatchEvent::Absent(key), Format::Json) => {
+                    (WatchEvent::Absent { key, .. }, Format::Json) => {
                         let line = json!({ "absent": true, "bucket": self.bucket, "key": key });
                         format!("{}\n", output::escape(&line.to_string()))
                     }
-                    (WatchEvent::Ready, Format::Json) => "{\"ready\":true}\n".to_owned(),
-                    (WatchEvent::Ready, Format::Table) => continue,
+                    (WatchEvent::Ready { .. }, Format::Json) => "{\"ready\":true}\n".to_owned(),
+                    _ => continue,
                 };
                 if writer.write(text.into_bytes(), None).await.is_err() {
                     break Ok(());

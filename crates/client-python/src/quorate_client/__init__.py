@@ -14,8 +14,10 @@ from ._async import (
 )
 from ._errors import (
     BatchError,
+    BucketNotFoundError,
     ConditionError,
     ContentionError,
+    LimitExceededError,
     LockedError,
     LockLostError,
     NoResponseError,
@@ -57,6 +59,7 @@ __all__ = [
     "BatchError",
     "BatchOperation",
     "Bucket",
+    "BucketNotFoundError",
     "BucketProperties",
     "Client",
     "ConditionError",
@@ -71,6 +74,7 @@ __all__ = [
     "GetOptions",
     "IncrementOptions",
     "IncrementResult",
+    "LimitExceededError",
     "Lock",
     "LockLostError",
     "LockedError",

@@ -23,6 +23,7 @@ import httpx
 from . import _values
 from ._errors import (
     BatchError,
+    BucketNotFoundError,
     ConditionError,
     ContentionError,
     NoResponseError,
@@ -304,9 +305,11 @@ class AsyncBucket:
         except QuorateError as error:
             if not lacks_primary(error) or options.get("pr") is not None:
                 raise
-            properties = await self._manage("GET", params={"timeout": _remaining_s(deadline)})
-            if (properties["kind"], properties["pr"]) != ("multi-value", 0):
-                raise
+            # A bucket that this write creates is multi-value, and has no `pr`.
+            with contextlib.suppress(BucketNotFoundError):
+                properties = await self._manage("GET", params={"timeout": _remaining_s(deadline)})
+                if (properties["kind"], properties["pr"]) != ("multi-value", 0):
+                    raise
             no_primary = error
 
         def merge_hints(values: list[Any]) -> T:
@@ -511,7 +514,7 @@ class AsyncBucket:
         return AsyncMap(self, key)
 
     async def properties(self) -> dict[str, Any]:
-        """Returns the bucket properties, or the defaults if the bucket was never created."""
+        """Returns the bucket properties, or raises `BucketNotFoundError`."""
         return await self._manage("GET")
 
     async def ensure(
@@ -533,7 +536,10 @@ class AsyncBucket:
             wanted["group_by"] = wanted["group_by"] or "none"
         if "regions" in wanted:
             wanted["regions"] = sorted(wanted["regions"])
-        now = await self.properties()
+        try:
+            now = await self.properties()
+        except BucketNotFoundError:
+            now = {"created": False}
         has_all = all(
             duration_ms(now.get(name, "none")) == duration_ms(value)
             for name, value in wanted.items()

@@ -43,6 +43,17 @@ class ConditionError(ProblemError):
     """A write condition failed, or an increment would violate its bound."""
 
 
+class BucketNotFoundError(ProblemError):
+    """The bucket does not exist, or the request needs an explicitly created one.
+
+    A missing key is not an error.
+    """
+
+
+class LimitExceededError(ProblemError):
+    """The write would grow a stored value beyond a limit, such as the number of items in a set."""
+
+
 class NoResponseError(QuorateError):
     """No node was reachable, or the connection failed before the response arrived."""
 
@@ -115,5 +126,10 @@ def lacks_primary(error: QuorateError | None) -> bool:
 
 def problem(document: Mapping[str, Any], is_write: bool) -> ProblemError:
     """The error for a problem document."""
-    kind = ConditionError if document["status"] == 412 else ProblemError
-    return kind(document, is_write)
+    if document["status"] == 412:
+        return ConditionError(document, is_write)
+    if document["type"] == "urn:quorate:problem:bucket-not-found":
+        return BucketNotFoundError(document, is_write)
+    if document["type"] == "urn:quorate:problem:limit-exceeded":
+        return LimitExceededError(document, is_write)
+    return ProblemError(document, is_write)

@@ -37,7 +37,7 @@ RENEW_BELOW = USABLE - 0.25
 # A node ends a long poll after this time, or after a third of the lease.
 WAIT_MAX_S = 5.0
 # The problems for a bucket or key that cannot store a lock.
-NOT_A_LOCK = ("conflict", "invalid-argument", "not-found")
+NOT_A_LOCK = ("conflict", "invalid-argument")
 # How often the holder reads its clocks. Timers do not count the time of a system suspend.
 CLOCK_INTERVAL_S = 0.1
 # The mean backoff after a failed request.
@@ -181,7 +181,7 @@ class LockAcquisition:
         try:
             await self._send(method)
         except ProblemError as error:
-            if error.kind in (*NOT_A_LOCK, "lock-not-held"):
+            if error.kind in (*NOT_A_LOCK, "bucket-not-found", "lock-not-held"):
                 return False
             raise
         return True
@@ -234,7 +234,8 @@ class AsyncLock:
 
         After the timeout, this raises `LockedError`, or the error of the last attempt if that has
         failed. A timeout or cancellation leaves the queue. Raises `ValueError` if the name is
-        invalid, the bucket is not linearizable, or the key has another kind of value.
+        invalid, the bucket is not linearizable, or the key has another kind of value. Raises
+        `BucketNotFoundError` if the bucket does not exist.
         """
         if self._holding:
             raise RuntimeError(f"lock '{self._key}' is already held; locks are not reentrant")

@@ -16,7 +16,7 @@ const WRITE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let key = Key::new(DataType::Set, "carts", "grace");
-    let session = Session::default();
+    let session = Session::new();
     let client = scenario.client(Region::Us).in_session(&session);
     let item = scenario.shop.unique_text(Region::Us, "book");
     let added = scenario.shop.add(&client, &key, &item).await;

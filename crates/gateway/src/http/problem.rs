@@ -61,13 +61,16 @@ kinds! {
     TooManyRequests: TOO_MANY_REQUESTS, "too-many-requests", "Too many requests", retry 1;
     RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable", "Range not satisfiable";
     KeyNotFound: NOT_FOUND, "key-not-found", "Key not found";
+    BucketNotFound: NOT_FOUND, "bucket-not-found", "Bucket not found";
     NoSuchRoute: NOT_FOUND, "no-such-route", "Route not found";
     MethodNotAllowed: METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed";
     BodyTimeout: REQUEST_TIMEOUT, "body-timeout", "Request body timeout";
     TooManySiblings: CONFLICT, "too-many-siblings", "Too many siblings";
+    LimitExceeded: CONFLICT, "limit-exceeded", "Limit exceeded";
     TooLarge: PAYLOAD_TOO_LARGE, "too-large", "Value too large";
     InvalidArgument: UNPROCESSABLE_ENTITY, "invalid-argument", "Unprocessable request";
     NotSupported: UNPROCESSABLE_ENTITY, "not-supported", "Not supported";
+    Rejected: UNPROCESSABLE_ENTITY, "rejected", "Rejected by a newer node";
     Internal: INTERNAL_SERVER_ERROR, "internal", "Internal error";
     Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Quorum unavailable", retry 1;
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
@@ -94,6 +97,8 @@ kinds! {
     ClockSkew: SERVICE_UNAVAILABLE, "clock-skew", "Clock not synchronized", retry 30;
     BatchDeadlineExceeded: SERVICE_UNAVAILABLE, "batch-deadline-exceeded", "Batch deadline \
         exceeded", retry 1;
+    TemporarilyRejected: SERVICE_UNAVAILABLE, "temporarily-rejected",
+        "Temporarily rejected by a newer node", retry 1;
     QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Quorum timeout", retry 1;
 }
 
@@ -239,6 +244,7 @@ impl From<Rejection> for Problem {
         let detail = with_full_stop(&with_hint(&rejection, hints::rejection_hint(&rejection)));
         let problem = |kind| Problem::new(kind, detail.clone());
         match rejection {
+            _ if rejection.is_bucket_not_found() => problem(ProblemKind::BucketNotFound),
             Rejection::Malformed(_) => problem(ProblemKind::Malformed),
             Rejection::BadContext(_) => problem(ProblemKind::BadContext),
             Rejection::TooLarge { size, limit } => problem(ProblemKind::TooLarge)
@@ -279,6 +285,7 @@ impl From<Rejection> for Problem {
             Rejection::PermissionDenied(_) => problem(ProblemKind::PermissionDenied),
             Rejection::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
             Rejection::Conflict(_) => problem(ProblemKind::Conflict),
+            Rejection::LimitExceeded(_) => problem(ProblemKind::LimitExceeded),
             Rejection::NotFound(_) => problem(ProblemKind::NotFound),
             Rejection::BucketChanged(_) => problem(ProblemKind::BucketChanged),
             Rejection::DiskFull { .. } => problem(ProblemKind::DiskFull),
@@ -286,6 +293,10 @@ impl From<Rejection> for Problem {
             Rejection::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
             Rejection::ReadFailed(_) => problem(ProblemKind::ReadFailed),
             Rejection::ClockSkew(_) => problem(ProblemKind::ClockSkew),
+            Rejection::Unknown(_) if rejection.may_succeed_elsewhere() => {
+                problem(ProblemKind::TemporarilyRejected)
+            }
+            Rejection::Unknown(_) => problem(ProblemKind::Rejected),
         }
     }
 }

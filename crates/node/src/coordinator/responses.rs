@@ -111,6 +111,8 @@ impl Coordinator {
         let response = self.visible_state(cx, target, options, record, now_ms)?;
         if let KeyResponse::Found(content) = &response {
             check_response_bytes(content.bytes(), bytes_max)?;
+        } else {
+            cx.buckets.check_empty_read(&target.bucket, options)?;
         }
         Ok(response)
     }

@@ -48,7 +48,7 @@ impl Coordinator {
                 .config
                 .secret
                 .open(bucket.0, target.key.as_bytes(), sealed)
-                .map_err(|error| Rejection::BadContext(error.to_string()))?;
+                .map_err(token_rejection)?;
             match generation.cmp(&target.id.generation()) {
                 // Ignore the history of an earlier bucket generation, whose values were all
                 // removed.
@@ -99,4 +99,14 @@ impl Coordinator {
         }
         Response::InSession(SessionResponse::new(response, token))
     }
+}
+
+/// The rejection of a session token that cannot be authenticated.
+fn token_rejection(error: ContextError) -> Rejection {
+    Rejection::BadContext(match error {
+        ContextError::UnsupportedFormat(format) => {
+            format!("invalid session token: unsupported format {format}; start a new session")
+        }
+        other => other.to_string(),
+    })
 }

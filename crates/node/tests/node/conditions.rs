@@ -270,6 +270,7 @@ fn a_conditional_write_is_not_applied_to_a_later_generation() {
     assert!(c.timeout(replace).may_have_written);
     c.up(1, 0);
     c.settle();
+    c.create_bucket();
     assert!(c.read_all("k").is_empty());
 }
 

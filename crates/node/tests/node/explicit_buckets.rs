@@ -2,8 +2,9 @@
 
 use quorate_node::{BucketDefaults, Limits};
 use quorate_protocol::{
-    BucketAction, BucketDescription, BucketKind, CLUSTER_BUCKET, ListRequest, Message,
+    BucketAction, BucketDescription, BucketKind, CLUSTER_BUCKET, ListRequest, Message, Options,
     PropertyChanges, Rejection, ReplicaReply, ReplicaRequest, Request, RequestId, Response,
+    SupersededGenerations,
 };
 
 use crate::harness::*;
@@ -35,8 +36,8 @@ fn assert_written(c: &mut Cluster, at: usize, write: Request) {
     assert_matches!(response, Response::Keys(_) | Response::FencedKeys { .. });
 }
 
-fn assert_not_found(c: &mut Cluster, at: usize, write: Request) {
-    let rejection = c.call_and_wait(at, write).rejection();
+fn assert_not_found(c: &mut Cluster, at: usize, request: Request) {
+    let rejection = c.call_and_wait(at, request).rejection();
     assert_contains(&rejection, "bucket not found");
     assert_matches!(rejection, Rejection::NotFound(_));
 }
@@ -154,7 +155,7 @@ fn a_dropped_explicit_bucket_rejects_writes_until_it_is_created_or_restored() {
             for write in [put("k", "stray"), delete("k"), run("k", "SET v")] {
                 assert_not_found(&mut c, at, write);
             }
-            assert_eq!(c.call(at, get("k")), absent());
+            assert_not_found(&mut c, at, get("k"));
         }
         // A second drop does not enable automatic creation.
         assert!(!c.manage(1, BucketAction::Drop).accepts_writes);
@@ -255,6 +256,66 @@ fn without_auto_creation_a_write_creates_no_bucket() {
 }
 
 #[test]
+fn a_missing_bucket_reads_as_empty_only_if_a_write_would_create_it() {
+    let mut c = cluster();
+    let listing = Request::List(list("", 100));
+    assert_eq!(c.call(0, get("k")), absent());
+    assert!(keys(&mut c, BUCKET).is_empty());
+    c.store(0, put("k", "v"));
+    c.manage(0, BucketAction::Drop);
+    assert_eq!(c.call(0, get("k")), absent());
+
+    disable_auto_creation(&mut c);
+    assert_not_found(&mut c, 0, get("k"));
+    assert_not_found(&mut c, 0, get("k").in_bucket("typo"));
+    assert_not_found(&mut c, 0, listing);
+    let tolerant = Options {
+        allow_missing_bucket: true,
+        ..Options::default()
+    };
+    assert_eq!(c.call(0, get("k").with(tolerant)), absent());
+    let own = get("k").in_bucket(CLUSTER_BUCKET);
+    assert_eq!(c.call_as(0, as_admin(), own), absent());
+
+    // This creation lists the missing bucket first.
+    c.manage(0, BucketAction::Create(with_kind(BucketKind::Lww)));
+    assert_eq!(c.call(0, get("k")), absent());
+    assert!(keys(&mut c, BUCKET).is_empty());
+}
+
+#[test]
+fn a_node_that_missed_the_creation_still_returns_acknowledged_writes() {
+    for request in [get("k"), Request::List(list("", 100))] {
+        let defaults = BucketDefaults {
+            auto_create: false,
+            ..BucketDefaults::default()
+        };
+        let mut c = Cluster::with(&["here"; 3], defaults, Limits::default());
+        c.close_links(2);
+        c.create_bucket();
+        c.store(0, put("k", "v"));
+        c.open_links(2);
+        c.wire.clear();
+        assert!(!c.manage(2, BucketAction::Show).exists());
+        match c.call_and_wait(2, request) {
+            Response::Listed(page) => assert_eq!(page.keys, ["k"]),
+            response => assert_eq!(response.values(), ["v"]),
+        }
+    }
+}
+
+#[test]
+fn without_auto_creation_an_unused_superseded_generation_reads_as_empty() {
+    let mut c = cluster();
+    c.manage(0, BucketAction::Create(with_kind(BucketKind::Lww)));
+    disable_auto_creation(&mut c);
+    let name = SupersededGenerations::name(BUCKET, 0);
+    assert!(keys(&mut c, &name).is_empty());
+    let shown = c.call(0, bucket(&name, BucketAction::Show));
+    assert!(shown.bucket().exists());
+}
+
+#[test]
 fn without_auto_creation_existing_buckets_are_readable_and_can_be_created() {
     let mut c = cluster();
     c.store(0, put("k", "old"));
@@ -265,6 +326,7 @@ fn without_auto_creation_existing_buckets_are_readable_and_can_be_created() {
     assert_not_found(&mut c, 0, put("k", "new"));
     assert_not_found(&mut c, 0, set("other"));
     assert_eq!(c.read_all("k"), ["old"]);
+    assert_eq!(c.call(0, get("other")), absent());
     assert_written(&mut c, 0, run("k", "GET").in_bucket(DATABASE));
     let Response::Buckets(listed) = c.call(0, Request::Buckets) else {
         panic!("no list of buckets");

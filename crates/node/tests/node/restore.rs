@@ -122,7 +122,8 @@ fn oversized_writes_are_limited_by_the_record_size() {
     assert_eq!(c.record(2, KEY).live().len(), 1, "node 2 lacks a part");
     for at in [2, 0] {
         assert_contains(
-            &c.rejected(at, oversized(part.clone())),
+            &c.call(at, oversized(part.clone()))
+                .rejection_message(Rejection::LimitExceeded),
             "too large to replicate",
         );
     }

@@ -160,7 +160,8 @@ fn a_session_shows_no_values_from_before_a_drop() {
     c.sync(0);
     c.sync(1);
     c.settle();
-    let read = session.call(&mut c, 0, get("k").with(r(1)));
+    let options = r(1).and(|options| options.allow_missing_bucket = true);
+    let read = session.call(&mut c, 0, get("k").with(options));
     assert_eq!(read, absent());
 }
 
@@ -211,6 +212,23 @@ fn a_session_of_another_key_is_rejected() {
     session.call_isolated(&mut c, 0, put("k", "v"));
     let other = session.submit(&mut c, 0, get("other"));
     assert_matches!(c.rejection(other), Rejection::BadContext(_));
+}
+
+#[test]
+fn a_session_of_another_format_is_rejected() {
+    let mut c = Cluster::of(1);
+    // Bucket generation 0, format 2, and enough bytes for the other fields.
+    let token = [&[0, 2][..], &[0; 32]].concat();
+    let header = Header {
+        session: Some(vec![token.into()]),
+        ..Header::default()
+    };
+    let caller = c.submit_as(0, header, get("k"));
+    let message = "invalid session token: unsupported format 2; start a new session";
+    assert_eq!(
+        c.rejection(caller),
+        Rejection::BadContext(message.to_owned())
+    );
 }
 
 /// A token begins with a bucket generation, which may be earlier or later than the current one.

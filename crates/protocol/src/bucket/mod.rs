@@ -464,6 +464,15 @@ impl BucketDescription {
         self.created || self.kind != BucketKind::default().name()
     }
 
+    /// Whether the bucket was created or written to since its last drop, or is a superseded
+    /// generation. If not, this description holds the defaults that a first write would get.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        self.has_fixed_kind()
+            || self.version > 0
+            || SupersededGenerations::parse_name(&self.name).is_some()
+    }
+
     /// Whether a backup or export must include the bucket's properties. This is true even for an
     /// implicitly created bucket if the replication of the `default` keyspace was changed.
     #[must_use]
@@ -619,7 +628,8 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum BucketAction {
-    /// Return the bucket's properties.
+    /// Return the bucket's properties, or the defaults if it does not
+    /// [exist](BucketDescription::exists).
     Show,
     /// Create the bucket with these properties. Rejected if it was created explicitly before.
     Create(PropertyChanges),

@@ -101,7 +101,7 @@ impl<'de> Decoder<'de> {
 
     /// Reads the start of an enum, and returns the name of the variant and whether data follows.
     /// A unit variant is a string. Any other variant is a map from its name to its data.
-    fn read_variant(&mut self) -> Result<(&'de str, bool), Error> {
+    pub(super) fn read_variant(&mut self) -> Result<(&'de str, bool), Error> {
         let has_data = self.input.first() == Some(&Marker::FixMap(1).to_u8());
         if has_data {
             self.take(1)?;

@@ -44,6 +44,12 @@ pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
     Ok(value)
 }
 
+/// The variant name of an encoded enum.
+pub(crate) fn variant_name(bytes: &[u8]) -> Option<&str> {
+    let (name, _has_data) = Decoder::new(bytes).read_variant().ok()?;
+    Some(name)
+}
+
 /// The first element of a list, if it is a number.
 pub(crate) fn first_number(mut list: &[u8]) -> Option<u64> {
     let length = rmp::decode::read_array_len(&mut list).ok()?;

@@ -201,10 +201,10 @@ variants! {
         Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations;
     KeyResponse: Written Found Absent Replies;
     Rejection: Malformed BadContext TooLarge InvalidArgument TooManySiblings Unavailable Overloaded
-        Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge
+        Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge Unknown
         ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockSkew
-        Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved;
+        Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved LimitExceeded;
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping
         Consensus;
     Phase: Prepare Accept;

@@ -348,7 +348,11 @@ fn a_wrong_ca_and_a_malformed_address_are_permanent_errors() {
         // Nothing listens at this address at first. A node may start there later.
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let away = theirs.with(vec![silent.local_addr().unwrap().to_string()], None);
-        let error = Client::connect(away).await.unwrap_err();
+        let began = Instant::now();
+        let connect = Client::connect_timeout(away, Duration::from_secs(2));
+        let error = connect.await.unwrap_err();
         assert!(error.is_retryable(), "{error}");
+        // One dial fails after 800 ms, but the client retries until its timeout.
+        assert!(began.elapsed() > Duration::from_millis(1_500));
     });
 }

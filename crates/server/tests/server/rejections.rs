@@ -68,7 +68,7 @@ fn a_rejected_request_changes_nothing() {
         (412, "DELETE buckets/new/keys/k", "if-match: *", ""),
         (404, "PUT buckets/new/ttl/k?ttl=1h", "", ""),
         (404, "GET buckets/new/keys/k?touch=1h", "", ""),
-        (422, "POST buckets/new/crdt/k", "", one),
+        (404, "POST buckets/new/crdt/k", "", one),
         (403, "PUT buckets/quorate.new/keys/k", "", "v"),
         // A touch is a write.
         (422, "GET buckets/b/crdt/k?touch=9h", "", ""),
@@ -97,6 +97,7 @@ fn a_rejected_request_changes_nothing() {
         (422, "POST batch", "", &in_no_group),
         (400, "POST batch", "", &with_null),
         // Buckets and the cluster.
+        (404, "GET buckets/new", "", ""),
         (404, "PUT buckets/new", "if-match: *", r#"{"w": 1}"#),
         (412, "PUT buckets/b", "if-none-match: *", r#"{"w": 1}"#),
         (409, "PUT buckets/b", "", r#"{"w": 1, "kind": "set"}"#),

@@ -233,7 +233,12 @@ impl Workload for LedgerWorkload {
             (Op::Get, response) => {
                 let disaster = world.fault_log.disaster.as_ref();
                 let must_exist = disaster.is_none_or(|disaster| disaster.is_before(sent.start));
-                if must_exist && matches!(response.into_key_response(), Ok(KeyResponse::Absent)) {
+                let is_absent = match response.into_key_response() {
+                    Ok(found) => found == KeyResponse::Absent,
+                    Err(Response::Rejected(rejection)) => rejection.is_bucket_not_found(),
+                    Err(_) => false,
+                };
+                if must_exist && is_absent {
                     world.violations.push(format!(
                         "key {LEDGER}/{}: its put was acknowledged, but node {} finds no value at \
                          {}",

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use quorate_backup::{RetryState, StoredCrdt, change_crdt, create_bucket};
+use quorate_backup::{RetryState, StoredCrdt, change_crdt, create_bucket, has_keys};
 use quorate_client::{Client, RejectionKind};
 use quorate_crdt::redis::from_text;
 use quorate_protocol::{BucketAction, BucketKind, Options, Quorum};
@@ -165,8 +165,7 @@ impl RedisImportArgs {
                 .manage(BucketAction::Show)
                 .await
                 .map_err(to_failure)?;
-            let first = bucket.keys().r(Quorum::Majority).limit(1);
-            let has_keys = !first.await.map_err(to_failure)?.is_empty();
+            let has_keys = has_keys(client, &name).await.map_err(to_failure)?;
             let reason = if description.kind != kind && (description.created || has_keys) {
                 "not a Redis bucket; drop the bucket first"
             } else if has_keys && !self.overwrite {

@@ -42,8 +42,8 @@ const LEAVE_TIME: Duration = Duration::from_millis(250);
 /// user cannot be killed, so put sudo before `quorate lock`.
 ///
 /// The exit code is that of the command, or 128 plus the number of the signal that terminated it.
-/// The exit code is 4 if another client holds the lock until the timeout, and 5 if the lease was
-/// lost.
+/// The exit code is 3 if the bucket does not exist, 4 if another client holds the lock until the
+/// timeout, and 5 if the lease was lost.
 #[derive(clap::Args)]
 pub(crate) struct LockArgs {
     /// Bucket name

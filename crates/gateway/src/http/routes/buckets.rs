@@ -5,8 +5,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response as HttpResponse;
 use quorate_protocol::{
-    BUCKET_BYTES_MAX, BucketAction, BucketDocument, BucketRequest, Condition, Header, PROPERTIES,
-    PropertyChanges, Request, Response,
+    BUCKET_BYTES_MAX, BucketAction, BucketDocument, BucketRequest, Condition, Header,
+    MissingResource, PROPERTIES, PropertyChanges, Rejection, Request, Response,
 };
 use serde::Serialize;
 use serde_json::{Value as Json, json};
@@ -146,7 +146,12 @@ async fn send_request(
         trace: trace::current(parts),
         ..Header::default()
     };
+    let is_read = !request.is_write();
     match backend.call(header, request).await {
+        // A node describes every name, and uses the defaults for a missing bucket.
+        Response::Bucket(bucket) if is_read && !bucket.exists() => {
+            Err(Rejection::NotFound(MissingResource::UnknownBucket(bucket.name)).into())
+        }
         Response::Bucket(bucket) => Ok(build_json_response(&BucketDocument::from(&*bucket))),
         Response::Buckets(buckets) => {
             let all: Vec<BucketDocument<'_>> = buckets.iter().map(BucketDocument::from).collect();

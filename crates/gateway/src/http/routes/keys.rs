@@ -140,7 +140,7 @@ async fn check_touch(
     let show = Request::Bucket(BucketRequest { bucket, action });
     match gateway.backend.call(header, show).await {
         // Check the kind only if the bucket exists. A bucket that was never used has no kind.
-        Response::Bucket(info) if info.has_fixed_kind() || info.version > 0 => {
+        Response::Bucket(info) if info.exists() => {
             let kind = info.kind.parse().ok();
             check_route_matches_kind(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))
         }

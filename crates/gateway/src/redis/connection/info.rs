@@ -15,6 +15,7 @@ use quorate_protocol::{Header, ListRequest, Listing, Request, Response};
 use quorate_redis::{DATABASES, REDIS_VERSION};
 
 use crate::redis::stats::{Outcome, RedisStats};
+use crate::redis::store::client::read_options;
 use crate::shared::access::RestrictedBackend;
 
 /// Section names beyond this number are ignored. Redis has fewer sections.
@@ -187,6 +188,7 @@ async fn build_keyspace_line(
             bucket: format!("redis-{database}"),
             after,
             limit: PAGE_KEYS,
+            options: read_options(),
             ..ListRequest::default()
         })
     };

@@ -18,6 +18,7 @@ use tokio::sync::OnceCell;
 
 use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::ClientContext;
+use crate::redis::store::client::read_options;
 use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::errors::error_from_response;
 use crate::shared::backend::parse_layout;
@@ -275,6 +276,7 @@ impl Scanner<'_> {
             partition,
             after,
             limit: PAGE_KEYS,
+            options: read_options(),
             ..ListRequest::default()
         };
         self.caller.wait_for_quota().await;

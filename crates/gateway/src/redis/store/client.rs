@@ -32,6 +32,14 @@ pub(super) fn now_ms() -> u64 {
     now.map_or(0, |now| now.as_millis() as u64)
 }
 
+/// The options of gets and listings. For Redis clients, a database without a bucket is empty.
+pub(crate) fn read_options() -> Options {
+    Options {
+        allow_missing_bucket: true,
+        ..Options::default()
+    }
+}
+
 /// Returns a random number that is not cryptographically secure.
 pub(crate) fn random_u64() -> u64 {
     RandomState::new().hash_one(())

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::{Get, KeyResponse, Options, Rejection, Request, Response, WRITE_KEYS_MAX};
+use quorate_protocol::{Get, KeyResponse, Rejection, Request, Response, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Error, KeyCommand, Reply, ValueBuffer};
 
-use super::client::{Store, now_ms};
+use super::client::{Store, now_ms, read_options};
 use super::encoding::{EXISTS, RequestSize, decode_replies, encode_commands, to_store_key};
 use super::errors::{
     error_from_response, is_too_large, transaction_rejected_as_too_large, transaction_too_large,
@@ -239,7 +239,7 @@ impl Store {
             })
         };
         let response =
-            Store::call_with_response_memory(&caller.backend, Options::default(), memory, get);
+            Store::call_with_response_memory(&caller.backend, read_options(), memory, get);
         let replies = match response.await?.into_key_response() {
             Ok(KeyResponse::Replies(replies)) => decode_replies(&replies)?,
             // The bucket does not exist, so run the commands locally on an empty value.

@@ -15,10 +15,10 @@ pub(super) fn is_node_lost(response: &Response) -> bool {
 
 /// Whether a request with fewer keys or commands may be accepted.
 pub(crate) fn is_too_large(rejection: &Rejection) -> bool {
-    use Rejection::{Conflict, InvalidArgument, TooLarge};
+    use Rejection::{Conflict, InvalidArgument, LimitExceeded, TooLarge};
     matches!(
         rejection,
-        InvalidArgument(_) | TooLarge { .. } | Conflict(_)
+        InvalidArgument(_) | TooLarge { .. } | LimitExceeded(_) | Conflict(_)
     )
 }
 
@@ -84,4 +84,25 @@ pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Err
         _ => Error::Unavailable,
     };
     kind(message.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::RejectionEnvelope;
+
+    use super::*;
+
+    #[test]
+    fn a_rejection_of_a_later_version_is_retried_only_if_it_is_transient() {
+        for (may_succeed_elsewhere, code) in [(false, "ERR"), (true, "LOADING")] {
+            let rejection = Rejection::Unknown(Box::new(RejectionEnvelope {
+                encoded: bytes::Bytes::new(),
+                may_succeed_elsewhere,
+                message: Some("bucket is frozen".to_owned()),
+            }));
+            let reply = error_from_rejection(&rejection, true).to_string();
+            let expected = format!("{code} bucket is frozen; the request was not applied");
+            assert!(reply.starts_with(&expected), "{reply}");
+        }
+    }
 }

@@ -9,7 +9,7 @@ use quorate_protocol::{
 use quorate_redis::{Error, KeyCommand, Reply, ValueBuffer, ValueLimits};
 use tokio::time::Instant;
 
-use super::client::{Store, now_ms};
+use super::client::{Store, now_ms, read_options};
 use super::databases::{BUCKET_RETRY_DELAY, BUCKET_WAIT_MAX};
 use super::encoding::{encode_commands, to_store_key};
 use super::errors::{error_from_response, is_node_lost};
@@ -87,7 +87,7 @@ impl Store {
         let options = Options {
             before_write: true,
             reservation,
-            ..Options::default()
+            ..read_options()
         };
         let get = |options| Request::Get(Get::new(caller.bucket(), &name, options));
         let mut reserved = ResponseMemory::from_permit(memory);

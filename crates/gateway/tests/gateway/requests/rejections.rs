@@ -68,6 +68,12 @@ async fn every_rejection_has_its_status() {
             "conflict",
             json!({}),
         ),
+        (
+            Rejection::LimitExceeded(why()),
+            409,
+            "limit-exceeded",
+            json!({}),
+        ),
         (Rejection::DiskFailed(why()), 503, "disk-failed", json!({})),
         (
             Rejection::LayoutMismatch { version: 7 },
@@ -102,6 +108,34 @@ async fn every_rejection_has_its_status() {
             let head = http.send_request("HEAD", KEY, &[], "").await;
             assert!(head.is(status).body.is_empty());
         }
+    }
+}
+
+#[tokio::test]
+async fn a_rejection_of_a_later_version_says_that_nothing_was_applied() {
+    for (is_transient, status, slug) in [
+        (false, 422, "rejected"),
+        (true, 503, "temporarily-rejected"),
+    ] {
+        let http = TestGateway::new();
+        let rejection = Rejection::Unknown(Box::new(quorate_protocol::RejectionEnvelope {
+            encoded: Bytes::new(),
+            may_succeed_elsewhere: is_transient,
+            message: Some("bucket is frozen".to_owned()),
+        }));
+        http.store.script(Response::Rejected(rejection));
+        let reply = http.put(KEY, "x").await;
+        let problem = reply.problem(status, slug);
+        let detail = problem["detail"].as_str().unwrap();
+        assert!(
+            detail.starts_with("bucket is frozen; the request was not applied"),
+            "{detail}"
+        );
+        assert_eq!(reply.headers.contains_key("retry-after"), is_transient);
+
+        let batch = json!({"ops": [{"op": "delete", "bucket": "b", "key": "k"}]});
+        let results = http.post("/v1/batch", &batch.to_string()).await.json();
+        assert_eq!(results["results"][0]["status"], status);
     }
 }
 
@@ -200,10 +234,16 @@ async fn a_bucket_without_replicas_is_unavailable() {
 
 #[tokio::test]
 async fn a_bucket_mismatch_has_an_http_hint() {
-    for (actual, hint) in [
-        (None, r#"PUT /v1/buckets/b and the body {"kind": "map"}."#),
-        (Some(BucketKind::Set), "at /v1/buckets/b/crdt/KEY."),
-        (Some(BucketKind::Redis), "; use a Redis client."),
+    let missing = (404, "bucket-not-found");
+    let invalid = (422, "invalid-argument");
+    for (actual, (status, slug), hint) in [
+        (
+            None,
+            missing,
+            r#"PUT /v1/buckets/b and the body {"kind": "map"}."#,
+        ),
+        (Some(BucketKind::Set), invalid, "at /v1/buckets/b/crdt/KEY."),
+        (Some(BucketKind::Redis), invalid, "; use a Redis client."),
     ] {
         let http = TestGateway::new();
         let rejection = Rejection::BucketMismatch(Box::new(BucketMismatch {
@@ -212,7 +252,7 @@ async fn a_bucket_mismatch_has_an_http_hint() {
             required: BucketRequirement::Kind(BucketKind::Map),
         }));
         http.store.script(Response::Rejected(rejection));
-        let problem = http.put(KEY, "x").await.problem(422, "invalid-argument");
+        let problem = http.put(KEY, "x").await.problem(status, slug);
         let detail = problem["detail"].as_str().unwrap();
         assert!(detail.ends_with(hint), "{detail}");
     }

@@ -45,8 +45,8 @@ use std::sync::Arc;
 use quorate_crdt::{Action, KeyGrouping, KindProperties, ValueSemantics};
 use quorate_protocol::{
     BucketDescription, BucketEntry, BucketId, BucketKind, BucketMismatch, BucketRequirement,
-    CLUSTER_BUCKET, KeyspaceCoverage, MissingBucketCause, MissingResource, Properties, Quorum,
-    RESERVED_PREFIX, Rejection, SupersededGenerations,
+    CLUSTER_BUCKET, KeyspaceCoverage, MissingBucketCause, MissingResource, Options, Properties,
+    Quorum, RESERVED_PREFIX, Rejection, SupersededGenerations,
 };
 use quorate_ring::{DEFAULT_KEYSPACE_NAME, KeyspaceId, NodeId};
 
@@ -135,7 +135,7 @@ fn accepts_writes(entry: &BucketEntry, defaults: &BucketDefaults) -> bool {
     }
 }
 
-/// The error for a write to a bucket that does not accept writes.
+/// The error for a request to a bucket that must be created first.
 pub(crate) fn not_found(entry: &BucketEntry) -> Rejection {
     let cause = if entry.is_explicit {
         MissingBucketCause::Dropped
@@ -254,6 +254,22 @@ impl BucketCatalog {
         match self.generation_by_name(name) {
             Some(known) => known.entry.clone(),
             None => BucketEntry::implicit(name),
+        }
+    }
+
+    /// Rejects a get or listing that has found nothing, if its bucket does not exist and a write
+    /// would not create it.
+    ///
+    /// Call this only after the replicas have responded. This node may have missed the bucket's
+    /// creation, and that must not hide an acknowledged write.
+    pub(crate) fn check_empty_read(&self, name: &str, options: &Options) -> Result<(), Rejection> {
+        let (_, policy) = self.resolve(name);
+        // A superseded generation may hold writes that only another node's table has recorded.
+        let exists = policy.is_in_use || SupersededGenerations::parse_name(name).is_some();
+        if exists || policy.accepts_writes || options.allow_missing_bucket {
+            Ok(())
+        } else {
+            Err(not_found(&self.entry(name)))
         }
     }
 

@@ -59,8 +59,8 @@ impl BucketCatalog {
                 });
             }
             BucketAction::Drop if !is_known => {
-                let message = format!("bucket not found: '{name}'");
-                return Err(Rejection::NotFound(MissingResource::Other(message)));
+                let bucket = MissingResource::UnknownBucket(current.name);
+                return Err(Rejection::NotFound(bucket));
             }
             BucketAction::Update(_) | BucketAction::Clear if !is_created => {
                 let bucket = MissingResource::Bucket(current.name, MissingBucketCause::NotCreated);

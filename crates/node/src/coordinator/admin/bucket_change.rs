@@ -132,6 +132,7 @@ impl Coordinator {
                 // Query a majority per region, so that the listing finds every acknowledged write,
                 // even one with a local quorum in another region.
                 r: Some(Quorum::Each),
+                allow_missing_bucket: true,
                 ..Options::default()
             },
             ..ListRequest::default()

@@ -56,6 +56,7 @@ impl Coordinator {
         policy.placement.check_readable(&list.bucket)?;
         let range = listing_key_range(&list);
         if range.is_empty() {
+            cx.buckets.check_empty_read(&list.bucket, &list.options)?;
             self.send_response(cx, request_cx, Response::Listed(Listing::default()));
             return Ok(());
         }
@@ -343,6 +344,12 @@ impl Coordinator {
         values: bool,
         options: &Options,
     ) -> Response {
+        if found.is_empty()
+            && next.is_none()
+            && let Err(rejection) = cx.buckets.check_empty_read(bucket, options)
+        {
+            return Response::Rejected(rejection);
+        }
         let now_ms = cx.replica.wall_clock().now_ms;
         let mut listing = Listing {
             next,

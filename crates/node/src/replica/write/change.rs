@@ -93,7 +93,7 @@ impl KeyMutation {
         merged.merge(change);
         let size = merged.encode().len();
         if size > limit {
-            return Err(Rejection::Conflict(format!(
+            return Err(Rejection::LimitExceeded(format!(
                 "record too large to replicate: {size} bytes (limit {limit}); raise \
                  value_bytes_max on the nodes"
             )));
@@ -480,13 +480,12 @@ fn to_rejection(error: quorate_crdt::WriteError) -> Rejection {
             size: size as u64,
             limit: limit as u64,
         },
-        // Like the sibling limit, these depend on the bucket or the stored value. They are
-        // conflicts, because another write of the same kind may succeed.
         WriteError::TooMany { .. }
         | WriteError::TooLarge { .. }
         | WriteError::TooManyIds { .. }
-        | WriteError::TooManyTotals { .. }
-        | WriteError::NotOneValue(_) => Rejection::Conflict(error.to_string()),
+        | WriteError::TooManyTotals { .. } => Rejection::LimitExceeded(error.to_string()),
+        WriteError::Command(error) if error.is_limit() => Rejection::LimitExceeded(error.message()),
+        WriteError::NotOneValue(_) => Rejection::Conflict(error.to_string()),
         WriteError::Command(error) => Rejection::Conflict(error.message()),
         WriteError::OutOfBounds { .. } | WriteError::VersionChanged => {
             Rejection::ConditionFailed(error.to_string())

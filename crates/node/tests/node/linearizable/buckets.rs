@@ -82,7 +82,12 @@ fn l7_an_owner_that_missed_a_drop_or_flush_does_not_use_the_old_generation() {
                 "{response}"
             );
             c.run_for(SECOND);
-            assert!(current(&mut c, owner).is_empty());
+            if action == BucketAction::Drop {
+                let response = c.call_and_wait(owner, get(KEY));
+                assert!(response.rejection().is_bucket_not_found());
+            } else {
+                assert!(current(&mut c, owner).is_empty());
+            }
         }
     }
 }

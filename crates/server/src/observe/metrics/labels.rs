@@ -96,6 +96,8 @@ by_variant! {
     BucketMismatch => "bucket_mismatch";
     ChangeBlocked => "change_blocked";
     NodeRemoved => "node_removed";
+    LimitExceeded => "limit_exceeded";
+    Unknown => "unknown";
 }
 
 /// Returns the `reason` label of a rejection.

@@ -92,6 +92,7 @@ fn options() -> Options {
         response_bytes_max: None,
         session_bytes_max: None,
         allow_oversized: false,
+        allow_missing_bucket: false,
     }
 }
 
@@ -427,6 +428,15 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
             Rejection::blocked(ChangeBlocker::StaleLayout, text("why")),
         ),
         ("node-removed", Rejection::NodeRemoved),
+        ("limit-exceeded", Rejection::LimitExceeded(text("why"))),
+        (
+            "unknown",
+            Rejection::Unknown(Box::new(RejectionEnvelope {
+                encoded: Bytes::from_static(b"\xa6Future"),
+                may_succeed_elsewhere: false,
+                message: Some(text("why")),
+            })),
+        ),
     ]
 }
 

@@ -80,6 +80,8 @@ struct BucketProperties {
 pub(super) fn list_buckets() {}
 
 /// Get bucket properties
+///
+/// Status `404` means that the bucket was not created or written to since its last drop.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}",

@@ -88,7 +88,8 @@ const DESCRIPTION: &str = "Any node can serve any request.\n\n- Errors are probl
      duplicate inputs are also rejected.\n- Clients can supply their own `Quorate-Request-Id`, \
      which the response echoes. Nodes also\n  accept `traceparent` (W3C Trace Context).\n- \
      Quorums, `sloppy` and `ttl` default to the bucket properties.\n- Every `GET` route also \
-     supports `HEAD`.";
+     supports `HEAD`.\n- `explain` and the routes under `/v1/cluster` are unstable, except for \
+     warning codes.";
 
 #[derive(OpenApi)]
 #[openapi(

@@ -191,7 +191,10 @@ fn describe_parameter(name: ParamName) -> (RefOr<Schema>, &'static str) {
             "Allow fallback nodes to replace unreachable primaries. Listings accept only `false`.",
         ),
         ParamName::ReturnBody => (boolean(), "Return the resulting value after the write."),
-        ParamName::Explain => (boolean(), "Include an execution trace in the response."),
+        ParamName::Explain => (
+            boolean(),
+            "Include an execution trace in the response (unstable).",
+        ),
         ParamName::Degraded => (
             text("^one$"),
             "Set to `one` to fall back to a single replica if the quorum is unavailable. \

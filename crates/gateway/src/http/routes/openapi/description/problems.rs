@@ -31,7 +31,7 @@ problems! {
     PutKey: 404 408 409 412 413 415 504 507;
     DeleteKey: 404 412 504;
     SetTtl: 404 504 507;
-    ListKeys: 504;
+    ListKeys: 404 504;
     ExecuteBatch: 404 408 409 412 413 415 504 507;
     GetTypedValue: 404 412 504 507;
     ChangeTypedValue: 404 408 409 412 413 415 504 507;
@@ -39,7 +39,7 @@ problems! {
     AcquireLock: 404 409 413 423 504 507;
     UpdateLock: 404 409 504 507;
     ListBuckets: 504;
-    GetBucket: 504;
+    GetBucket: 404 504;
     PutBucket: 404 408 409 412 413 415 504;
     DropBucket: 404 504;
     GetStatus: 504;

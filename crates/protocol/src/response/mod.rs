@@ -1,5 +1,7 @@
 //! The responses of the client protocol: results and errors.
 
+pub(crate) mod envelope;
+
 use std::fmt;
 
 use bytes::Bytes;
@@ -19,6 +21,8 @@ use crate::quorum_timeout::{DISK_FULL_HINT, QuorumFailureCause, QuorumTimeout, o
 use crate::regions::{RegionReplicas, RegionsDisplay};
 use crate::repair::RepairSummary;
 use crate::revocations::Revocations;
+
+pub use envelope::RejectionEnvelope;
 
 /// The result for one key of a get or write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -85,7 +89,7 @@ pub enum Response {
     /// Any other response, with the requested explanation.
     Explained(#[cfg_attr(test, proptest(strategy = "explained()"))] Box<ExplainResponse>),
     /// The request was rejected, and will never be applied.
-    Rejected(Rejection),
+    Rejected(#[serde(with = "envelope")] Rejection),
     /// The quorum was not reached. A read has no result. A write may have happened: see
     /// [`QuorumTimeout::may_have_written`].
     QuorumTimeout(QuorumTimeout),
@@ -319,6 +323,9 @@ pub struct DescribeResponse {
 /// [`Rejection::default_hint`]. Variants that hold a complete message get no further hint, so their
 /// message may end with advice that is valid in every interface. It must not name a CLI command, an
 /// HTTP route or a client method: use a structured variant for that.
+///
+/// A variant that is added after the first release, here or in a nested enum, must also be sent
+/// with a [`RejectionEnvelope::message`], which earlier versions display.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Rejection {
@@ -422,6 +429,12 @@ pub enum Rejection {
     ChangeBlocked(Box<BlockedChange>),
     /// This node was removed from the cluster and no longer serves requests.
     NodeRemoved,
+    /// The write would grow a stored value beyond a limit, such as the number of items in a set.
+    LimitExceeded(String),
+    /// A rejection from a later version, which this version cannot decode.
+    #[serde(skip)]
+    #[cfg_attr(test, proptest(skip))]
+    Unknown(Box<RejectionEnvelope>),
 }
 
 impl Rejection {
@@ -444,6 +457,20 @@ impl Rejection {
         match self {
             Rejection::Conflict(_) => true,
             Rejection::ChangeBlocked(change) => change.blocker.is_conflict(),
+            _ => false,
+        }
+    }
+
+    /// Whether the request was rejected because its bucket does not exist.
+    #[must_use]
+    pub fn is_bucket_not_found(&self) -> bool {
+        match self {
+            Rejection::NotFound(
+                MissingResource::Bucket(..)
+                | MissingResource::UnknownBucket(_)
+                | MissingResource::Generation(_),
+            ) => true,
+            Rejection::BucketMismatch(mismatch) => mismatch.actual.is_none(),
             _ => false,
         }
     }
@@ -485,6 +512,7 @@ impl Rejection {
                 "create the bucket first"
             }
             Rejection::ChangeBlocked(change) => change.blocker.default_hint(),
+            Rejection::Unknown(envelope) if envelope.may_succeed_elsewhere => "retry later",
             Rejection::Malformed(_)
             | Rejection::BadContext(_)
             | Rejection::TooLarge { .. }
@@ -492,7 +520,9 @@ impl Rejection {
             | Rejection::PermissionDenied(_)
             | Rejection::ConditionFailed(_)
             | Rejection::Conflict(_)
+            | Rejection::LimitExceeded(_)
             | Rejection::NotFound(_)
+            | Rejection::Unknown(_)
             | Rejection::NoReplicas(_) => return None,
         })
     }
@@ -508,6 +538,7 @@ impl Rejection {
         | Rejection::Recovering(message)
         | Rejection::ConditionFailed(message)
         | Rejection::Conflict(message)
+        | Rejection::LimitExceeded(message)
         | Rejection::ReadFailed(message)
         | Rejection::ClockSkew(message) = &mut self
         {
@@ -521,6 +552,9 @@ impl Rejection {
     /// queried all reachable replicas. That request may succeed later.
     #[must_use]
     pub fn may_succeed_elsewhere(&self) -> bool {
+        if let Rejection::Unknown(envelope) = self {
+            return envelope.may_succeed_elsewhere;
+        }
         matches!(
             self,
             Rejection::Unavailable { .. }
@@ -562,6 +596,7 @@ impl fmt::Display for Rejection {
             | Rejection::PermissionDenied(message)
             | Rejection::ConditionFailed(message)
             | Rejection::Conflict(message)
+            | Rejection::LimitExceeded(message)
             | Rejection::NoReplicas(message) => f.write_str(message),
             Rejection::NotFound(resource) => write!(f, "{resource}"),
             Rejection::BucketMismatch(mismatch) => write!(f, "{mismatch}"),
@@ -623,6 +658,7 @@ impl fmt::Display for Rejection {
             Rejection::ClockSkew(cause) => {
                 write!(f, "clock not synchronized: {cause}; {not_applied}")
             }
+            Rejection::Unknown(envelope) => write!(f, "{envelope}; {not_applied}"),
         }
     }
 }
