@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
@@ -15,15 +15,24 @@ use quorate_backup::{
 };
 use quorate_client::internal::{self, InProcessTransport};
 use quorate_client::{Client, Kind};
-use quorate_protocol::{CLUSTER_BUCKET, Header, MissingResource, Rejection, Request, Response};
+use quorate_protocol::{
+    CLUSTER_BUCKET, Header, MissingResource, QuorumTimeout, Rejection, Request, Response,
+};
 use quorate_ring::{Layout, NodeId};
 use quorate_testing::Cluster;
 use tokio::sync::oneshot;
 
-/// Rejects some requests, and passes the others on to a cluster.
+/// What a [`Proxy`] does to a request.
+enum Fault {
+    Reject(Rejection),
+    /// Applies the request, and reports an unknown outcome.
+    LoseResponse,
+}
+
+/// Injects faults into some requests, and passes the others on to a cluster.
 struct Proxy<F> {
     client: Client,
-    reject: F,
+    fault: F,
 }
 
 impl<F> fmt::Debug for Proxy<F> {
@@ -32,7 +41,7 @@ impl<F> fmt::Debug for Proxy<F> {
     }
 }
 
-impl<F: Fn(&Request) -> Option<Rejection> + Send + Sync> InProcessTransport for Proxy<F> {
+impl<F: Fn(&Request) -> Option<Fault> + Send + Sync> InProcessTransport for Proxy<F> {
     fn layout(&self) -> Layout {
         Layout::clone(&self.client.layout())
     }
@@ -49,10 +58,14 @@ impl<F: Fn(&Request) -> Option<Rejection> + Send + Sync> InProcessTransport for 
         sender: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         let client = self.client.for_commands();
-        let rejection = (self.reject)(&request);
+        let fault = (self.fault)(&request);
         tokio::spawn(async move {
-            let response = match rejection {
-                Some(rejection) => Response::Rejected(rejection),
+            let response = match fault {
+                Some(Fault::Reject(rejection)) => Response::Rejected(rejection),
+                Some(Fault::LoseResponse) => {
+                    client.call(request, None).await.unwrap();
+                    Response::QuorumTimeout(QuorumTimeout::no_response(true, true))
+                }
                 None => client.call(request, None).await.unwrap_or_else(|error| {
                     Response::Rejected(internal::rejection(&error).expect("a rejection").clone())
                 }),
@@ -67,8 +80,15 @@ fn proxy(
     client: &Client,
     reject: impl Fn(&Request) -> Option<Rejection> + Send + Sync + 'static,
 ) -> Client {
+    with_faults(client, move |request| reject(request).map(Fault::Reject))
+}
+
+fn with_faults(
+    client: &Client,
+    fault: impl Fn(&Request) -> Option<Fault> + Send + Sync + 'static,
+) -> Client {
     let client = client.clone();
-    Client::in_process(Arc::new(Proxy { client, reject }))
+    Client::in_process(Arc::new(Proxy { client, fault }))
 }
 
 fn unavailable() -> Rejection {
@@ -591,6 +611,35 @@ async fn a_restore_keeps_the_expiry_of_a_value_created_after_its_read() {
     let found = new.bucket("b").get_crdt("k").await.unwrap().unwrap();
     assert_eq!(found.typed(), &quorate_crdt::Value::Counter(46));
     assert!(found.expires_ms.is_some());
+}
+
+#[tokio::test]
+async fn a_restore_retries_a_write_with_an_unknown_outcome() {
+    for kind in [Kind::Lww, Kind::Counter, Kind::Map] {
+        let old = Cluster::start(1);
+        let new = Cluster::start(1);
+        let old = old.client();
+        let new = new.client();
+        let to = Destination::new();
+        let source = old.ensure_bucket("b").kind(kind).await.unwrap();
+        match kind {
+            Kind::Counter => drop(source.counter("k").add(41).await.unwrap()),
+            Kind::Map => drop(source.map("k").register("by").set("me").await.unwrap()),
+            _ => put_into(&old, &["b"]).await,
+        }
+        let backup = to.back_up(&old).await;
+        let has_failed = AtomicBool::new(false);
+        let flaky = with_faults(&new, move |request| {
+            let is_write = matches!(request, Request::Write(write) if write.keys[0].bucket == "b");
+            (is_write && !has_failed.swap(true, Ordering::Relaxed)).then_some(Fault::LoseResponse)
+        });
+        let restored = to.restore(&flaky, &backup).await;
+        assert!(restored.is_complete(), "{kind:?}: {restored:?}");
+        assert_eq!((restored.keys, restored.present), (1, 0), "{kind:?}");
+        if kind == Kind::Counter {
+            assert_eq!(new.bucket("b").counter("k").get().await.unwrap(), 41);
+        }
+    }
 }
 
 #[tokio::test]
