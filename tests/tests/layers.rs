@@ -33,7 +33,7 @@ fn replica_imports_follow_the_layers() {
         "write",
         "deletion",
         "vnode",
-        "acceptor hints loader metadata recovery",
+        "acceptor fuzzing hints loader metadata recovery",
     ];
     assert_layers("node", &["replica"], layers);
 }

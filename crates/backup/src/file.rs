@@ -38,8 +38,8 @@ pub(crate) struct Entry {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Block {
     pub(crate) bucket: String,
-    at: u64,
-    bytes: u64,
+    pub(crate) at: u64,
+    pub(crate) bytes: u64,
     pub(crate) entries: Vec<Entry>,
 }
 
@@ -165,7 +165,7 @@ impl OpenFile {
 }
 
 /// The block number reserved for the key index.
-const KEYS_BLOCK: u64 = u64::MAX;
+pub(crate) const KEYS_BLOCK: u64 = u64::MAX;
 
 impl RunWriter {
     pub(crate) fn new(repository: Repository, folder: String) -> Self {
@@ -247,12 +247,19 @@ impl FileReader {
             .get_range(&info.path, info.keys_at..info.bytes)
             .await?;
         let plain = cipher.open(KEYS_BLOCK, &sealed);
-        let blocks = plain.and_then(|plain| rmp_serde::from_slice(&plain).ok());
+        let blocks: Vec<Block> = plain
+            .and_then(|plain| rmp_serde::from_slice(&plain).ok())
+            .ok_or_else(|| damaged(&info.path))?;
+        for block in &blocks {
+            if block.at.saturating_add(block.bytes) > info.keys_at {
+                return Err(damaged(&info.path));
+            }
+        }
         Ok(FileReader {
             repository: repository.clone(),
             info: info.clone(),
             cipher,
-            blocks: blocks.ok_or_else(|| damaged(&info.path))?,
+            blocks,
             buffer: (0, Bytes::new()),
         })
     }
@@ -285,11 +292,47 @@ impl FileReader {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
     use quorate_protocol::Value;
     use serde_json::json;
 
     use super::*;
+    use crate::key::Key;
     use crate::write::StoredValue;
+
+    /// Stores a file with 100 bytes of values, and an index with one block at this position.
+    async fn store_file(repository: &Repository, at: u64, bytes: u64) -> FileInfo {
+        let mut file = OpenFile::new(repository, "data", 0);
+        let block = Block {
+            bucket: "carts".to_owned(),
+            at,
+            bytes,
+            entries: Vec::new(),
+        };
+        let mut data = vec![0; 100];
+        data.extend(file.cipher.seal(KEYS_BLOCK, &encode(&[block])));
+        file.info.keys_at = 100;
+        file.info.bytes = data.len() as u64;
+        repository.put(&file.path, data).await.unwrap();
+        file.info
+    }
+
+    #[tokio::test]
+    async fn offsets_outside_the_file_are_damage() {
+        let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
+        for (at, bytes) in [(1, 100), (101, 0), (u64::MAX, 1), (1, u64::MAX)] {
+            let info = store_file(&repository, at, bytes).await;
+            let opened = FileReader::open(&repository, &info).await;
+            assert!(matches!(opened, Err(Error::Damaged { .. })), "{at} {bytes}");
+        }
+        let mut info = store_file(&repository, 0, 100).await;
+        assert!(FileReader::open(&repository, &info).await.is_ok());
+        info.keys_at = info.bytes + 1;
+        let opened = FileReader::open(&repository, &info).await;
+        assert!(matches!(opened, Err(Error::Damaged { .. })));
+    }
 
     #[test]
     fn unknown_fields_in_keys_and_values_are_ignored() {

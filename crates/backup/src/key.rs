@@ -32,6 +32,10 @@ impl std::fmt::Debug for Key {
 }
 
 impl Key {
+    /// A fixed key, so that fuzz inputs are reproducible.
+    #[cfg(fuzzing)]
+    pub(crate) const FUZZING: Key = Key([7; 32]);
+
     /// Generates a random key.
     #[must_use]
     pub fn generate() -> Key {

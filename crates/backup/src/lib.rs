@@ -72,6 +72,8 @@ mod crdt_restore;
 mod create;
 mod error;
 mod file;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod key;
 mod key_restore;
 mod manifest;

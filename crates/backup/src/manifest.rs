@@ -188,6 +188,13 @@ impl Manifest {
         self.runs.iter().map(Run::bytes).sum()
     }
 
+    /// Whether the total size or the total number of keys exceeds 64 bits.
+    fn has_overflowing_totals(&self) -> bool {
+        let bytes: u128 = self.files().map(|file| u128::from(file.bytes)).sum();
+        let keys: u128 = self.buckets.iter().map(|b| u128::from(b.keys)).sum();
+        bytes.max(keys) > u128::from(u64::MAX)
+    }
+
     /// Returns the sorted runs that the next backup can reuse. A run is replaced once the later
     /// runs together outgrow it. Run sizes therefore grow geometrically towards the oldest, which
     /// keeps their number small.
@@ -236,12 +243,17 @@ impl Manifest {
     ///
     /// # Errors
     /// [`Error::UnsupportedVersion`] if the format is unknown, [`Error::Damaged`] if the file is
-    /// missing or cannot be decrypted, or a storage error.
+    /// missing, invalid or cannot be decrypted, or a storage error.
     pub(crate) async fn load(repository: &Repository, path: &str) -> Result<Manifest, Error> {
         let plain = repository.get_sealed(path, SEALED_BYTES_MAX).await?;
         let header: ManifestHeader = rmp_serde::from_slice(&plain).map_err(|_| damaged(path))?;
         match rmp_serde::from_slice::<Manifest>(&plain) {
-            Ok(manifest) if header.format <= FORMAT => Ok(manifest),
+            Ok(manifest) if header.format <= FORMAT => {
+                if manifest.has_overflowing_totals() {
+                    return Err(damaged(path));
+                }
+                Ok(manifest)
+            }
             _ => Err(Error::UnsupportedVersion {
                 path: path.to_owned(),
                 version: header.version,
@@ -406,7 +418,12 @@ fn file_name_timestamp(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+
     use super::*;
+    use crate::key::Key;
 
     fn manifest_with_runs(sizes: &[u64]) -> Manifest {
         let mut manifest = Manifest::new(String::new(), 1, 256, 1, Vec::new());
@@ -423,6 +440,18 @@ mod tests {
             })
             .collect();
         manifest
+    }
+
+    #[tokio::test]
+    async fn overflowing_sizes_are_damage() {
+        let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
+        let mut manifest = manifest_with_runs(&[u64::MAX, 1]);
+        manifest.save(&repository, COMPLETE).await.unwrap();
+        let path = manifest.path(&repository, COMPLETE);
+        manifest.runs.pop();
+        assert!(!manifest.has_overflowing_totals());
+        let loaded = Manifest::load(&repository, &path).await;
+        assert!(matches!(loaded, Err(Error::Damaged { .. })), "{loaded:?}");
     }
 
     #[test]

@@ -195,8 +195,12 @@ impl Repository {
         self.read(path, GetOptions::default(), bytes_max).await
     }
 
-    /// Reads a part of an object. [`Error::Damaged`] if it does not exist or is too short.
+    /// Reads a part of an object. [`Error::Damaged`] if it does not exist or is too short, or if
+    /// the range is empty.
     pub(crate) async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, Error> {
+        if range.is_empty() {
+            return Err(damaged(path));
+        }
         let end = range.end;
         let length = range.end - range.start;
         let options = GetOptions {

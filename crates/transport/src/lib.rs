@@ -104,6 +104,8 @@ mod dial;
 mod endpoint;
 mod find;
 mod frame;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod handshakes;
 pub mod identity;
 mod inbox;

@@ -14,6 +14,8 @@ pub(crate) mod deletion;
 pub(crate) mod dots;
 pub(crate) mod durability;
 mod engine;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod head;
 mod hints;
 mod large_counters;

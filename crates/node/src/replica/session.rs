@@ -208,6 +208,9 @@ impl Session {
             let counter = reader.varint()?;
             let dot = Dot { actor, counter };
             let after = reader.varint()?;
+            if after >= counter {
+                return Err(DecodeError::NotCanonical("empty dot range"));
+            }
             session.replaces.push(DotRange { dot, after });
         }
         if reader.is_empty() {
@@ -497,6 +500,17 @@ mod tests {
         let before = both.clone();
         both.join(before.clone());
         assert_eq!(both, before);
+    }
+
+    #[test]
+    fn an_empty_dot_range_is_rejected() {
+        for empty in [range(0, 0), range(5, 5), range(5, u64::MAX)] {
+            let session = Session {
+                replaces: vec![empty],
+                ..Session::default()
+            };
+            assert!(Session::decode(&session.encode()).is_err(), "{empty:?}");
+        }
     }
 
     #[test]
