@@ -174,8 +174,26 @@ client_crates() {
         sed -n 's, v.* (/.*,,p' | sort -u
 }
 
-# Prints the tag of the last release, or nothing if there is none.
-last_release() { git tag --list 'v[0-9]*' --sort=-version:refname | sed -n 1p; }
+# Prints the revision of the last release that has samples: its newest tag, or else the commit on
+# which the samples were recorded. Fails without either. Prints nothing if there are no samples.
+last_release() {
+    local minor tag file commit
+    minor=$(printf '%s\n' tests/releases/* |
+        sed -n 's,^tests/releases/\([0-9]*\.[0-9]*\)\.0$,\1,p' | sort -V | tail -n 1)
+    [ -n "$minor" ] || return 0
+    # The filter leaves out pre-releases, such as v0.2.0-rc1.
+    tag=$(git tag --list "v$minor.*" | sed -n '/^v[0-9.]*$/p' | sort -V | tail -n 1)
+    if [ -n "$tag" ]; then
+        printf '%s\n' "$tag"
+        return 0
+    fi
+    file=tests/releases/$minor.0/commit
+    commit=$(cat "$file" 2>/dev/null) || commit=''
+    [[ $commit =~ ^[0-9a-f]{40,}$ ]] && git cat-file -e "$commit^{commit}" 2>/dev/null ||
+        die "release $minor not found: no tag v$minor.0, and no known commit in $file." \
+            "Get the full history with: git fetch --tags (add --unshallow in a shallow clone)"
+    printf '%s\n' "$commit"
+}
 
 # Packages the clients for Rust and Python into a directory.
 package_clients() {
@@ -228,8 +246,9 @@ build_release() {
 }
 
 # Builds the binaries with optimisation and runtime checks. Selecting tests too enables the same
-# features as in `cargo test`, so that no crate is compiled twice.
-build_checked() { cargo build --locked --profile checked --bins --test seeds; }
+# features as in `cargo test`, so that no crate is compiled twice. Arguments go to cargo.
+# shellcheck disable=SC2120
+build_checked() { cargo build --locked --profile checked --bins --test seeds "$@"; }
 
 # Prints the path of the binary in QUORATE_BINARY. If that is not set, builds the release binary
 # with these arguments for cargo.

@@ -28,10 +28,6 @@ find_obstacles() {
         lint/actionlint redis/valkey cross kubernetes dependencies advisories
     has micromamba || [ -x "${LLVM_PROFDATA:-$(rustup_profdata)}" ] ||
         skip "needs micromamba or rustup's llvm-tools" package install clients kubernetes
-    if [ -z "$(last_release)" ] && compgen -G 'tests/releases/[0-9]*' >/dev/null &&
-        [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
-        skip "needs the full git history" update compatibility
-    fi
     if will_run valkey-suite && ! scripts/checks/valkey-suite --fetch; then
         skip "needs Valkey's source: set VALKEY_SOURCE" valkey-suite
     fi
