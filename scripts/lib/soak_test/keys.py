@@ -17,6 +17,7 @@ BUCKETS = {
     "hinted": "--kind multi-value --keyspace hinted",
     "lww": "--kind lww",
     "counter": "--kind counter",
+    "busy-counter": "--kind counter",
     "set": "--kind set",
     "map": "--kind map",
     "redis-0": "--kind redis",
