@@ -285,18 +285,23 @@ fn a_missing_bucket_reads_as_empty_only_if_a_write_would_create_it() {
 
 #[test]
 fn a_node_that_missed_the_creation_still_returns_acknowledged_writes() {
-    for request in [get("k"), Request::List(list("", 100))] {
+    let all = ListRequest {
+        bucket: "new".to_owned(),
+        ..list("", 100)
+    };
+    for request in [get("k").in_bucket("new"), Request::List(all)] {
         let defaults = BucketDefaults {
             auto_create: false,
             ..BucketDefaults::default()
         };
         let mut c = Cluster::with(&["here"; 3], defaults, Limits::default());
-        c.close_links(2);
-        c.create_bucket();
-        c.store(0, put("k", "v"));
-        c.open_links(2);
+        c.disconnect(2);
+        c.call_and_wait(0, bucket("new", create())).bucket();
+        c.store(0, put("k", "v").in_bucket("new"));
+        c.reconnect(2);
         c.wire.clear();
-        assert!(!c.manage(2, BucketAction::Show).exists());
+        let shown = c.call(2, bucket("new", BucketAction::Show));
+        assert!(!shown.bucket().exists());
         match c.call_and_wait(2, request) {
             Response::Listed(page) => assert_eq!(page.keys, ["k"]),
             response => assert_eq!(response.values(), ["v"]),
