@@ -28,7 +28,7 @@ impl Coordinator {
                 Some(RequestKind::Read(_)) => self.retarget_read(cx, id, reads_switched),
                 Some(RequestKind::Forward(_)) => self.retarget_forward(cx, id),
                 Some(RequestKind::Change(_)) => self.retarget_change(cx, id),
-                Some(RequestKind::List(list)) if reads_switched => {
+                Some(RequestKind::List(_)) if reads_switched => {
                     self.retarget_list(cx, id);
                 }
                 _ => {}
