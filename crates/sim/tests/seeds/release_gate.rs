@@ -126,36 +126,37 @@ test_mutants! {
 fn known_seed(mutant: Mutant) -> Option<u64> {
     use Mutant::*;
     Some(match mutant {
-        IgnoreDependencies | NoCatchUp => 3,
-        AcceptAnyLayout
-        | CatchUpWithoutChunks
+        ServeOldReads => 3,
+        CatchUpWithoutChunks
         | DescribeInitialSet
+        | IgnoreDependencies
         | KeepPurgedRecords
+        | NoCatchUp
         | ReorderLists
         | ReportKeyspacePurgedEarly
         | StoreIncomingDelta => 4,
-        CountInitialReplicas
-        | CountUnrecoveredVotes
+        CountUnrecoveredVotes
+        | RowNotCopied
         | ShortenLeases
         | SkipOtherHome
-        | TrustOwnClock
         | WatchWithoutSession => 5,
-        GreedyContext | KeepDroppedLeaves | NotifyOnlyFirst | OverwriteCorrupt => 6,
-        WriteNewAlone => 8,
-        DeleteWholePartition | FoundAgain | IgnoreBucketDrops | UnconfirmedRead => 9,
-        LoseOtherLeaves | SplitBatches => 10,
-        BootstrapNothing => 11,
-        ListOne | PurgeEarly => 12,
+        GreedyContext | IgnoresAccepted | IgnoresPromise | NotifyOnlyFirst | OverwriteCorrupt => 6,
+        ConfirmExpiry | DeleteWholePartition | FoundAgain | UnconfirmedRead => 9,
+        KeepDroppedLeaves | LoseOtherLeaves | SplitBatches => 10,
+        IgnoreBucketDrops => 12,
         AllowImpossibleQuorum | CacheRejectedMerge | SkipHintFlush => 13,
-        IgnoresAccepted => 16,
-        IgnoreDuelBackoff => 57,
-        ServeOldReads | TakeOldWrites => 25,
-        IgnoreChecksum => 30,
-        TrimHints => 61,
+        HideRemovals => 14,
+        BootstrapNothing => 15,
+        AcceptAnyLayout | TakeOldWrites => 17,
+        PurgeEarly => 24,
+        CountInitialReplicas => 36,
+        ListOne => 37,
         HideOwnerSkew => 52,
-        IgnoresPromise => 111,
+        IgnoreDuelBackoff => 57,
         OverrideExplicitBucket => 68,
-        AdoptWithoutTombstones => 165,
+        TrimHints => 89,
+        IgnoreChecksum => 109,
+        AdoptWithoutTombstones => 321,
         _ => return None,
     })
 }
