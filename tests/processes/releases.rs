@@ -124,9 +124,8 @@ impl<'a> Sample<'a> {
 
     #[track_caller]
     fn await_metric(&self, number: u16, name: &str, expected: impl Fn(i64) -> bool) {
-        let value = || self.metric(number, name);
-        let is_reached = wait_until(BOUND, || value().is_some_and(&expected));
-        assert!(is_reached, "node {number}: {name} is {:?}", value());
+        self.cluster
+            .await_metric_as(Some(self.kept("token")), number, name, expected);
     }
 
     /// Checks that a cluster has everything that the sample export contains.

@@ -9,9 +9,10 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::binary::{CommandOutput, quorate_command, run};
+use crate::checker::BOUND;
 use crate::http;
 use crate::ports::{free_address, free_base_port};
-use crate::process::Process;
+use crate::process::{Process, wait_until};
 
 /// A cluster whose nodes are processes. Dropping it ends them.
 #[derive(Debug)]
@@ -349,6 +350,26 @@ impl Cluster {
             .lines()
             .find(|line| line.split(' ').next() == Some(name))?;
         line.rsplit(' ').next()?.parse().ok()
+    }
+
+    /// Waits until a node's metric has an expected value. Panics after [`BOUND`].
+    #[track_caller]
+    pub fn await_metric(&self, number: u16, name: &str, expected: impl Fn(i64) -> bool) {
+        self.await_metric_as(None, number, name, expected);
+    }
+
+    /// Like [`Cluster::await_metric`], for a node that may ask for a token.
+    #[track_caller]
+    pub fn await_metric_as(
+        &self,
+        token: Option<&str>,
+        number: u16,
+        name: &str,
+        expected: impl Fn(i64) -> bool,
+    ) {
+        let value = || self.metric_as(token, number, name);
+        let is_reached = wait_until(BOUND, || value().is_some_and(&expected));
+        assert!(is_reached, "node {number}: {name} is {:?}", value());
     }
 
     /// A CLI command for this cluster.

@@ -90,13 +90,6 @@ fn start(cluster: &mut Cluster, nodes: &[u16]) {
     cluster.await_all();
 }
 
-#[track_caller]
-fn await_metric(cluster: &Cluster, number: u16, name: &str, expected: impl Fn(i64) -> bool) {
-    let value = || cluster.metric(number, name);
-    let is_reached = wait_until(BOUND, || value().is_some_and(&expected));
-    assert!(is_reached, "node {number}: {name} is {:?}", value());
-}
-
 /// Waits until a metric is positive on any member.
 #[track_caller]
 fn await_any_metric(cluster: &Cluster, name: &str) {
@@ -132,7 +125,7 @@ fn create_cluster() -> Cluster {
     let founders = [KILLED, RECOVERING, ABSENT, REMOVED];
     start(&mut cluster, &founders);
     for number in founders {
-        await_metric(&cluster, number, "quorate_peers_up", |peers| peers == 3);
+        cluster.await_metric(number, "quorate_peers_up", |peers| peers == 3);
     }
     cluster
 }
@@ -167,10 +160,8 @@ fn restart(cluster: &mut Cluster) {
     }
     start(cluster, &members);
     for number in members {
-        await_metric(cluster, number, "quorate_peers_up", |peers| peers == 3);
-        await_metric(cluster, number, "quorate_verified", |verified| {
-            verified == 1
-        });
+        cluster.await_metric(number, "quorate_peers_up", |peers| peers == 3);
+        cluster.await_metric(number, "quorate_verified", |verified| verified == 1);
     }
     // Only a collection with a snapshot counts as a cache miss.
     quorate(cluster, "set add sets many restarted");
@@ -251,9 +242,7 @@ fn begin_second_change(cluster: &mut Cluster) -> u64 {
     // At this rate, the second page of `bulk` follows minutes after the first one.
     quorate(cluster, "cluster resume --bytes-per-second 2000");
     let version = apply(cluster);
-    await_metric(cluster, REMOTE, "quorate_stream_pages_total", |pages| {
-        pages > 0
-    });
+    cluster.await_metric(REMOTE, "quorate_stream_pages_total", |pages| pages > 0);
     quorate(cluster, "cluster pause");
 
     quorate(cluster, "cluster weight node-1 2");
@@ -277,12 +266,9 @@ fn stop_with_unfinished_work(cluster: &mut Cluster, layout_version: u64) {
     cluster.stop_node(RECOVERING, BOUND);
     mark_as_restored(cluster, RECOVERING);
     start(cluster, &[RECOVERING]);
-    await_metric(
-        cluster,
-        RECOVERING,
-        "quorate_partitions_recovering",
-        |count| count > 0,
-    );
+    cluster.await_metric(RECOVERING, "quorate_partitions_recovering", |count| {
+        count > 0
+    });
 
     let hints = format!("quorate_hints_pending{{peer=\"node-{ABSENT}\"}}");
     await_any_metric(cluster, &hints);
