@@ -5,7 +5,7 @@
 name: quorate
 
 x-quorate: &quorate
-  image: quorate:0.2.0-dev
+  image: quorate:0.2.0
   volumes:
     - data:/var/lib/quorate
   environment: &environment
