@@ -3,21 +3,25 @@
 
 use std::collections::BTreeSet;
 
+use quorate_protocol::BucketId;
+
+use crate::cluster::clocks::WallClock;
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::expiry::SLICE_EVERY_US;
 use crate::replica::prefetch::Prefetch;
 use crate::time::Time;
 
-/// The sweep runs shortly after its prefetch, so the prefetch also covers rows that expire within
-/// this time.
-const PREFETCH_AHEAD_MS: u64 = 1_000;
-
 #[derive(Debug, Default)]
 pub(crate) struct Sweeper {
     /// When to continue, if there are more expired values.
     next: Option<Time>,
     prefetch: Prefetch,
+    /// The wall clock before the step's prefetch. Values that expire later are not prefetched, so
+    /// they wait for the next step.
+    clock: WallClock,
+    /// The buckets whose expired values the step measures, also as of its prefetch.
+    buckets: BTreeSet<BucketId>,
 }
 
 impl Sweeper {
@@ -37,27 +41,33 @@ impl Worker for Sweeper {
     fn step(&mut self, cx: &mut NodeContext) {
         let limits = &cx.config.limits;
         let replica = &cx.replica;
-        let buckets: BTreeSet<_> = cx.buckets.buckets_confirming_expiry().collect();
         let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
-        let prefetch_targets = || {
+        if !self.prefetch.has_started() {
+            self.clock = replica.wall_clock();
+            self.buckets = cx.buckets.buckets_confirming_expiry().collect();
+        }
+        let buckets = &self.buckets;
+        let WallClock {
+            now_ms,
+            expired_up_to_ms,
+        } = self.clock;
+        let targets = || {
             let mut targets =
-                vec![replica.sweep_prefetch_targets(limits.slice_units, PREFETCH_AHEAD_MS)];
+                vec![replica.sweep_prefetch_targets(expired_up_to_ms, limits.slice_units)];
             if !buckets.is_empty() {
-                targets.push(replica.measure_prefetch_targets(
-                    kept_ms,
-                    PREFETCH_AHEAD_MS,
-                    buckets.clone(),
-                ));
+                targets.push(replica.measure_prefetch_targets(now_ms, kept_ms, buckets.clone()));
             }
             targets
         };
-        if !self.prefetch.may_run(replica, (), prefetch_targets) {
+        if !self.prefetch.may_run(replica, (), targets) {
             self.next = Some(cx.now);
             return;
         }
-        let mut has_more = cx.replica.sweep_expired_values(limits.slice_units);
+        let mut has_more = cx
+            .replica
+            .sweep_expired_values(expired_up_to_ms, limits.slice_units);
         if !buckets.is_empty() {
-            has_more |= cx.replica.measure_expired(kept_ms, &buckets);
+            has_more |= cx.replica.measure_expired(now_ms, kept_ms, buckets);
         }
         self.next = has_more.then_some(Time(cx.now.0 + SLICE_EVERY_US));
     }

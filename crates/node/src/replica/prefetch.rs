@@ -58,6 +58,11 @@ impl<K> Default for Prefetch<K> {
 }
 
 impl<K: PartialEq> Prefetch<K> {
+    /// Whether a prefetch was started for a step that has not run yet. It may be complete.
+    pub(crate) fn has_started(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Whether a prefetch is in flight. If so, the caller must not schedule a wakeup.
     pub(crate) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|(_, ticket)| !ticket.is_done())

@@ -134,6 +134,34 @@ fn a_round_that_has_prefetched_its_rows_counts_as_resumed_work() {
     assert_eq!((disk.cold_reads(), resumes(&c)), (0, false));
 }
 
+/// Regression test for seed 1109 of `short`.
+#[test]
+fn the_sweep_does_not_read_values_that_expired_during_its_prefetch() {
+    let mut c = collecting_redis(&["here"; 3]);
+    let keys = c.keys_of_one_partition(12);
+    for key in &keys {
+        c.call(0, run_all(key, &["HSET a 1", "EXPIRE 60"]));
+    }
+    c.make_cold();
+    c.hanging.insert(0);
+    wait(&mut c, Duration::ZERO);
+    let tickets = c.disks[0].pending_tickets();
+    assert!(!tickets.is_empty());
+    wait(&mut c, TTL + SKEW);
+
+    let cold_reads_before = c.disks[0].cold_reads();
+    for ticket in tickets {
+        c.prefetch(0, ticket);
+    }
+    c.run_due_steps(0);
+    assert_eq!(c.disks[0].cold_reads(), cold_reads_before);
+
+    c.hanging.clear();
+    wait(&mut c, TTL);
+    wait(&mut c, TTL);
+    assert!(keys.iter().all(|key| c.is_gone(key)));
+}
+
 #[test]
 fn a_replica_that_has_missed_an_expire_keeps_the_data() {
     let mut c = collecting_redis(&["here"; 3]);

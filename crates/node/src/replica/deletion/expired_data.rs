@@ -51,6 +51,16 @@ pub(crate) struct GracePeriodEstimate {
     bytes: BTreeMap<u64, u64>,
 }
 
+impl GracePeriodEstimate {
+    /// Whether the cursor lies in the grace period that ends at `now_ms`, or shortly after it. If
+    /// not, the node has just started or its clock has jumped, and the estimate starts over.
+    fn is_current(&self, now_ms: u64, kept_ms: u64) -> bool {
+        let first = position_for_expiry(now_ms.saturating_sub(kept_ms));
+        let last = position_for_expiry(now_ms + MINUTE_MS);
+        first[..] <= self.from[..] && self.from[..] <= last[..]
+    }
+}
+
 /// The size of the live values with these dots, in bytes.
 fn payload_bytes(record: &Record, dots: &DotSet) -> u64 {
     let live = record.live().iter().filter(|s| dots.contains(s.range.dot));
@@ -127,18 +137,20 @@ impl<W> Replica<W> {
         self.in_grace_period.bytes.values().sum()
     }
 
-    /// The rows that the next [`Replica::measure_expired`] reads, if it runs within `within_ms`.
+    /// The rows that [`Replica::measure_expired`] reads with the same arguments.
     pub(crate) fn measure_prefetch_targets(
         &self,
+        now_ms: u64,
         kept_ms: u64,
-        within_ms: u64,
         buckets: BTreeSet<BucketId>,
     ) -> PrefetchTarget {
-        let now_ms = self.wall_clock.now_ms;
-        let first = position_for_expiry(now_ms.saturating_sub(kept_ms));
-        let from = self.in_grace_period.from.clone().max(first.to_vec());
+        let from = if self.in_grace_period.is_current(now_ms, kept_ms) {
+            self.in_grace_period.from.clone()
+        } else {
+            position_for_expiry(now_ms.saturating_sub(kept_ms)).to_vec()
+        };
         expiry_index::targets_with_samples(
-            expiry_index::bounds(from, now_ms + within_ms),
+            expiry_index::bounds(from, now_ms + 1),
             MEASURED_ROWS_MAX,
             MEASURED_RECORDS_MAX,
             move |bucket| buckets.contains(&bucket),
@@ -146,22 +158,23 @@ impl<W> Replica<W> {
     }
 
     /// Adds the newly expired values in `buckets` to the estimate, and removes those that expired
-    /// more than `kept_ms` ago. Sizes are extrapolated from the first few records. Returns whether
-    /// more rows remain.
-    pub(crate) fn measure_expired(&mut self, kept_ms: u64, buckets: &BTreeSet<BucketId>) -> bool {
-        let now_ms = self.wall_clock.now_ms;
+    /// more than `kept_ms` before `now_ms`. Sizes are extrapolated from the first few records.
+    /// Returns whether more rows remain.
+    pub(crate) fn measure_expired(
+        &mut self,
+        now_ms: u64,
+        kept_ms: u64,
+        buckets: &BTreeSet<BucketId>,
+    ) -> bool {
         let first_ms = now_ms.saturating_sub(kept_ms);
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
         let estimate = &mut self.in_grace_period;
         estimate.bytes.retain(|minute, _| minutes.contains(minute));
-        let first = position_for_expiry(first_ms);
-        let to = position_for_expiry(now_ms + 1);
-        let last = position_for_expiry(now_ms + MINUTE_MS);
-        if estimate.from[..] < first[..] || estimate.from[..] > last[..] {
-            // The node has just started, or its clock has jumped.
+        if !estimate.is_current(now_ms, kept_ms) {
             estimate.bytes.clear();
-            estimate.from = first.to_vec();
+            estimate.from = position_for_expiry(first_ms).to_vec();
         }
+        let to = position_for_expiry(now_ms + 1);
         if estimate.from[..] >= to[..] {
             return false;
         }

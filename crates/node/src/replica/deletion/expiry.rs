@@ -112,18 +112,18 @@ impl<W> Replica<W> {
         IndexDeletion::for_expiry_index(self.sweep.from.clone())
     }
 
-    /// The rows that the next [`Replica::sweep_expired_values`] reads, if it runs within
-    /// `within_ms`.
-    pub(crate) fn sweep_prefetch_targets(&self, units: usize, within_ms: u64) -> PrefetchTarget {
-        let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
-        let bounds = expiry_index::bounds(self.sweep.from.clone(), to);
+    /// The rows that [`Replica::sweep_expired_values`] reads with the same arguments, unless the
+    /// cursor is rewound first.
+    pub(crate) fn sweep_prefetch_targets(&self, up_to_ms: u64, units: usize) -> PrefetchTarget {
+        let bounds = expiry_index::bounds(self.sweep.from.clone(), up_to_ms.saturating_add(1));
         expiry_index::targets_with_records(bounds, units)
     }
 
-    /// Queues expired values for garbage collection. Does about `units` units of work, and
-    /// processes at least one index row. Returns whether there may be more.
-    pub(crate) fn sweep_expired_values(&mut self, units: usize) -> bool {
-        let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
+    /// Queues the values that expired by `up_to_ms` for garbage collection. Does about `units`
+    /// units of work, and processes at least one index row. Returns whether there may be more.
+    pub(crate) fn sweep_expired_values(&mut self, up_to_ms: u64, units: usize) -> bool {
+        // The clock may have been set back, or lost its majority, since the caller read it.
+        let expired_up_to_ms = up_to_ms.min(self.wall_clock.expired_up_to_ms);
         let to = position_for_expiry(expired_up_to_ms.saturating_add(1));
         let is_disk_ready = self
             .check_disk()
