@@ -5,7 +5,7 @@
 //!
 //! To add something that earlier releases cannot read, add a level to [`FEATURE_LEVELS`], and
 //! reject the new feature while the cluster is at an earlier level. `docs/releasing.md` has a
-//! checklist. Until the first release, raise [`quorate_protocol::FORMAT`] instead.
+//! checklist.
 
 use quorate_protocol::BucketKind;
 use quorate_storage::FeatureLevel;

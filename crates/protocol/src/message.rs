@@ -32,8 +32,8 @@ use crate::value::Value;
 /// directory, and sent in the handshake. A node rejects a directory or a peer with any other
 /// version.
 ///
-/// **Until the first release, increment it whenever a row or a message changes.** After that it is
-/// frozen, and feature levels gate each change, because a rolling upgrade needs equal versions.
+/// **It never changes,** because a rolling upgrade needs equal versions. Feature levels gate each
+/// change of a row or a message instead.
 pub const FORMAT: u32 = 22;
 
 /// The header of every request.

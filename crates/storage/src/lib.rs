@@ -76,9 +76,9 @@ pub use prefetch::{
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
 ///
-/// Older builds cannot open a database that contains an unknown family. Before the first release, a
-/// new family requires a new format number. After it, a node may only create the family when the
-/// feature level is raised ([`Storage::mark_feature_level`]), not at its first start.
+/// Older builds cannot open a database that contains an unknown family. So a node may only create
+/// a new family when the feature level is raised ([`Storage::mark_feature_level`]), not at its
+/// first start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Family {
     /// One record per key: large entries, read individually and scanned by partition.

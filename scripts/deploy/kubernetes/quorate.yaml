@@ -53,7 +53,7 @@ spec:
         # Creates the node's files in an empty volume, and lets the node join. Later it renews the
         # node's certificate if that is due. Only this container has the CA's key.
         - name: prepare
-          image: quorate:0.2.0
+          image: quorate:0.3.0-dev
           args:
             - prepare
             - /cluster
@@ -87,7 +87,7 @@ spec:
               mountPath: /run/quorate
       containers:
         - name: quorate
-          image: quorate:0.2.0
+          image: quorate:0.3.0-dev
           args:
             - server
             - --config=/var/lib/quorate/node/$(POD_NAME).toml

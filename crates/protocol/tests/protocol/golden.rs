@@ -1,5 +1,4 @@
-//! The encoding of messages. Until the first release, it may change only together with [`FORMAT`].
-//! After that, the messages of all releases must stay as they are.
+//! The encoding of messages. The messages of all releases must stay as they are.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

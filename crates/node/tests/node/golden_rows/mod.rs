@@ -1,5 +1,4 @@
-//! The encoding of rows. Until the first release, it may change only together with `FORMAT`.
-//! After that, the rows of all releases must keep their encoding and their meaning.
+//! The encoding of rows. The rows of all releases must keep their encoding and their meaning.
 //!
 //! Short scenarios write every kind of row. The rows also depend on random numbers and on the
 //! number of commits, so other changes of the node can change them.
