@@ -47,6 +47,9 @@ pub enum Input {
     /// before the first request. Until then, the node cannot detect a full disk or an expired
     /// value, and rejects writes that store a timestamp.
     HostStats(Box<HostStats>),
+    /// The wall clock has stepped since the last [`Input::HostStats`], or a suspension has stopped
+    /// the monotonic clock. Holds the wall-clock time in milliseconds since the Unix epoch.
+    ClockStep(u64),
     /// The time returned by [`Node::wake_at`](crate::Node::wake_at) has been reached.
     Wake,
     /// Stop accepting client requests, and notify the other nodes to stop forwarding. The node

@@ -3,36 +3,37 @@
 //! The peer reads its clock between the request and the reply. Any delay only widens the bounds,
 //! so it can hide skew but never causes a false positive.
 
-use std::cmp::Ordering;
-use std::time::Duration;
-
+use crate::cluster::clocks::clock_at_time_zero;
 use crate::time::Time;
 
 /// One reading of a peer's clock. It advances with the local monotonic clock, so it reveals a later
 /// step of the local wall clock without another message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockSample {
-    /// The peer's clock, in milliseconds since the Unix epoch.
-    pub(crate) clock_ms: u64,
-    pub(crate) requested_at: Time,
-    pub(crate) received_at: Time,
+    /// The lower bound of the peer's clock at `Time(0)`, in milliseconds since the Unix epoch.
+    earliest_ms: i64,
+    /// The upper bound, which exceeds the lower one by the round-trip time.
+    latest_ms: i64,
 }
 
 impl ClockSample {
-    /// Compares the peer's clock with the local one, which reads `local_ms` at `now`. Returns
-    /// `Equal` unless they provably differ by at least `threshold`.
-    pub(crate) fn compare(&self, now: Time, local_ms: u64, threshold: Duration) -> Ordering {
-        let local = Duration::from_millis(local_ms);
-        let reading = Duration::from_millis(self.clock_ms);
-        let earliest = reading + now.since(self.received_at);
-        let latest = reading + now.since(self.requested_at);
-        if earliest >= local + threshold {
-            Ordering::Greater
-        } else if latest + threshold <= local {
-            Ordering::Less
-        } else {
-            Ordering::Equal
+    /// Creates the sample from a reply with the peer's time, in milliseconds since the Unix epoch.
+    pub(crate) fn new(clock_ms: u64, requested_at: Time, received_at: Time) -> Self {
+        ClockSample {
+            earliest_ms: clock_at_time_zero(received_at, clock_ms),
+            latest_ms: clock_at_time_zero(requested_at, clock_ms),
         }
+    }
+
+    /// Returns how far the peer's clock is provably ahead of a clock that read `local_ms` at
+    /// `Time(0)`, in milliseconds. The result is negative if the peer's clock is behind.
+    pub(crate) fn offset_ms(self, local_ms: i64) -> i64 {
+        local_ms.clamp(self.earliest_ms, self.latest_ms) - local_ms
+    }
+
+    /// Whether this sample is more precise than `newer`, and consistent with it.
+    pub(crate) fn is_within(self, newer: ClockSample) -> bool {
+        newer.earliest_ms <= self.earliest_ms && self.latest_ms <= newer.latest_ms
     }
 }
 
@@ -42,23 +43,15 @@ mod tests {
 
     #[test]
     fn a_delay_in_either_direction_is_not_skew() {
-        let now = Time(60_000_000);
         for (clock_ms, expected) in [
-            (95_000, Ordering::Less),
-            (95_001, Ordering::Equal),
-            (134_999, Ordering::Equal),
-            (135_000, Ordering::Greater),
+            (95_000, -5_000),
+            (100_000, 0),
+            (130_000, 0),
+            (135_000, 5_000),
         ] {
             // The round trip lasts from 100 s to 130 s on the local wall clock.
-            let sample = ClockSample {
-                clock_ms,
-                requested_at: Time(0),
-                received_at: Time(30_000_000),
-            };
-            assert_eq!(
-                sample.compare(now, 160_000, Duration::from_secs(5)),
-                expected
-            );
+            let sample = ClockSample::new(clock_ms, Time(0), Time(30_000_000));
+            assert_eq!(sample.offset_ms(100_000), expected);
         }
     }
 }

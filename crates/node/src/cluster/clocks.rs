@@ -22,7 +22,7 @@
 //!   member.
 //!
 //! A node with a skewed clock still accepts reads, and writes that store no timestamp. For these,
-//! an outvoted node uses the median, and any other node uses its own clock.
+//! an outvoted node uses the median. `clock_correction` corrects smaller skews.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -68,7 +68,7 @@ pub(crate) enum ClockState {
 
 /// The result of comparing this node's clock with a set of clocks that includes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ClockVote {
+enum ClockVote {
     /// Fewer than half of the clocks are far ahead of the local clock, and fewer than half are far
     /// behind.
     Accepted,
@@ -80,7 +80,7 @@ pub(crate) enum ClockVote {
 
 impl ClockVote {
     /// The result if `against` of `total` clocks differ from this node's clock in one direction.
-    pub(crate) fn tally(against: usize, total: usize) -> Self {
+    fn tally(against: usize, total: usize) -> Self {
         match (2 * against).cmp(&total) {
             Ordering::Less => ClockVote::Accepted,
             Ordering::Equal => ClockVote::Tied,
@@ -270,11 +270,7 @@ impl ClockSkewMonitor {
     /// nearer median first. The medians are taken over `own` and the known clocks of `nodes`.
     fn offsets_from_medians(&self, own: i64, nodes: &BTreeSet<NodeId>) -> [i64; 2] {
         let others = nodes.iter().filter_map(|node| self.others.get(node));
-        let mut all: Vec<i64> = others.copied().chain([own]).collect();
-        all.sort_unstable();
-        let mut ahead = [all[(all.len() - 1) / 2], all[all.len() / 2]].map(|median| own - median);
-        ahead.sort_unstable_by_key(|ms| ms.unsigned_abs());
-        ahead
+        medians(others.map(|clock| own - clock).collect())
     }
 
     /// Returns the synchronization state of the local clock. `has_others` is whether any other
@@ -296,16 +292,22 @@ impl ClockSkewMonitor {
         &self.disagreeing_peers
     }
 
-    /// Returns the wall-clock time at `now`. Unless the local clock agrees with a majority of the
-    /// cluster's `nodes`, `expired_up_to_ms` is 0, so that no value is deleted. The `Synchronized`
-    /// state is not sufficient: just after startup the node knows few clocks, and its own may be
-    /// their median even though it is wrong.
-    pub(crate) fn wall_clock(&self, now: Time, nodes: usize, skew_max: Duration) -> WallClock {
+    /// Returns the wall-clock time at `now`, shifted by `correction_ms`. Unless the local clock
+    /// agrees with a majority of the cluster's `nodes`, `expired_up_to_ms` is 0, so that no value
+    /// is deleted. The `Synchronized` state is not sufficient: just after startup the node knows
+    /// few clocks, and its own may be their median even though it is wrong.
+    pub(crate) fn wall_clock(
+        &self,
+        now: Time,
+        correction_ms: i64,
+        nodes: usize,
+        skew_max: Duration,
+    ) -> WallClock {
         if self.own.is_none() {
             return WallClock::default();
         }
-        let now_ms =
-            u64::try_from(self.effective_clock.saturating_add(monotonic_ms(now))).unwrap_or(0);
+        let clock = self.effective_clock.saturating_add(correction_ms);
+        let now_ms = u64::try_from(clock.saturating_add(monotonic_ms(now))).unwrap_or(0);
         let expired_up_to_ms = now_ms.saturating_sub(skew_max.as_millis() as u64);
         WallClock {
             now_ms,
@@ -324,6 +326,17 @@ impl ClockSkewMonitor {
     }
 }
 
+/// Returns the two medians of the peers' clock offsets and the local clock's offset of 0, with the
+/// nearer one first. They are equal for an odd number of clocks.
+pub(crate) fn medians(mut offsets_ms: Vec<i64>) -> [i64; 2] {
+    offsets_ms.push(0);
+    offsets_ms.sort_unstable();
+    let count = offsets_ms.len();
+    let mut medians = [offsets_ms[(count - 1) / 2], offsets_ms[count / 2]];
+    medians.sort_unstable_by_key(|ms| ms.unsigned_abs());
+    medians
+}
+
 fn exceeds_max_skew(difference_ms: i64, skew_limit: Duration) -> bool {
     u128::from(difference_ms.unsigned_abs()) > skew_limit.as_millis()
 }
@@ -333,7 +346,7 @@ fn monotonic_ms(now: Time) -> i64 {
 }
 
 /// Converts a wall-clock reading taken at `now` to the reading at `Time(0)`.
-fn clock_at_time_zero(now: Time, clock_ms: u64) -> i64 {
+pub(crate) fn clock_at_time_zero(now: Time, clock_ms: u64) -> i64 {
     // Clamp to half the range, so that the difference of two clocks cannot overflow.
     let clock_ms = i64::try_from(clock_ms)
         .unwrap_or(i64::MAX)
@@ -364,7 +377,7 @@ mod tests {
         clocks.compare(up.len().max(1), &up, SKEW_LIMIT);
         let state = clocks.state(true);
         // Count at least one peer, even if no peer has reported its clock.
-        let wall_clock = clocks.wall_clock(now, 1 + others.len().max(1), SKEW_LIMIT);
+        let wall_clock = clocks.wall_clock(now, 0, 1 + others.len().max(1), SKEW_LIMIT);
         assert_eq!(
             wall_clock.expired_up_to_ms > 0,
             state == ClockState::Synchronized
@@ -407,7 +420,7 @@ mod tests {
         clocks.record_peer(NodeId(2), Time(0), wrong);
         let may_delete = |clocks: &mut ClockSkewMonitor| {
             clocks.compare(2, &[NodeId(1), NodeId(2)], SKEW_LIMIT);
-            let wall_clock = clocks.wall_clock(Time(0), 3, SKEW_LIMIT);
+            let wall_clock = clocks.wall_clock(Time(0), 0, 3, SKEW_LIMIT);
             wall_clock.expired_up_to_ms > 0
         };
         assert!(may_delete(&mut clocks));

@@ -6,6 +6,7 @@
 //! `context`, `membership` and `schema` exchange the metadata with other nodes.
 
 pub(crate) mod buckets;
+pub(crate) mod clock_correction;
 pub(crate) mod clock_sample;
 pub(crate) mod clocks;
 pub(crate) mod duels;

@@ -1,10 +1,9 @@
 //! Monitors clock skew against the other nodes. While the skew is too large or unknown, this node
 //! rejects writes that store a wall-clock time. `cluster::clocks` has the rules and the reasons.
 //!
-//! A much smaller skew makes the clock an *outlier*. The node then only avoids owning linearizable
-//! vnodes (rule L13).
+//! A much smaller skew makes the clock an *outlier* (`cluster::clock_correction`). The node then
+//! uses the median time, and avoids owning linearizable vnodes (rule L13).
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -12,17 +11,16 @@ use quorate_protocol::{CommitReport, Rejection, format_seconds};
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
+use crate::cluster::clock_correction::OUTLIER_SKEW_MS;
 use crate::cluster::clock_sample::ClockSample;
-use crate::cluster::clocks::{ClockSkewMonitor, ClockState, ClockVote};
+use crate::cluster::clocks::{ClockSkewMonitor, ClockState};
 use crate::context::NodeContext;
 use crate::logging::{log_debug, log_warn};
 use crate::time::Time;
 
-/// The skew at which a clock becomes an outlier.
-const OUTLIER_SKEW: Duration = Duration::from_secs(5);
-/// The skew below which a clock stops being an outlier. Without this hysteresis, jitter would move
-/// ownership back and forth.
-const RECOVERED_SKEW: Duration = Duration::from_secs(4);
+/// How long a pending vote waits for a peer's clock sample. The next vote ends the wait, and there
+/// is one at least every second.
+const SAMPLE_WAIT: Duration = Duration::from_millis(500);
 
 impl NodeContext {
     /// Returns whether this node's wall clock is synchronized with its peers.
@@ -55,8 +53,7 @@ impl NodeContext {
         let up = self.up_peers();
         let off_max = self.config.limits.clock_off_max;
         self.clocks.compare(self.peers.len(), &up, off_max);
-        self.update_wall_clock();
-        self.update_owner_clock_vote();
+        self.update_clock_correction();
         let majority = self.clocks.outvoted_by().cloned().unwrap_or_default();
         if majority == self.stored_outvoted_by {
             return;
@@ -68,69 +65,98 @@ impl NodeContext {
         }
     }
 
-    /// Records the wall-clock time from a peer's reply to a commit report.
-    pub(crate) fn record_clock_sample(&mut self, from: NodeId, requested_at: Time, clock_ms: u64) {
-        if clock_ms > 0
-            && let Some(peer) = self.peers.get_mut(&from)
-        {
-            peer.clock = Some(ClockSample {
-                clock_ms,
-                requested_at,
-                received_at: self.now,
-            });
-            self.update_owner_clock_vote();
+    /// Records the driver's wall-clock time, in milliseconds since the Unix epoch (0 if unknown).
+    pub(crate) fn record_local_clock(&mut self, clock_ms: u64) {
+        let off_max = self.config.limits.clock_off_max;
+        self.clocks.record_local(self.now, clock_ms, off_max);
+        let has_stepped = self.clock_correction.record_local(self.now, clock_ms);
+        self.compare_clocks();
+        if has_stepped && !self.has_large_skew() {
+            self.report_commits(self.up_peers());
         }
     }
 
-    fn update_owner_clock_vote(&mut self) {
+    /// Records the wall-clock time from a peer's reply to a commit report.
+    pub(crate) fn record_clock_sample(&mut self, from: NodeId, requested_at: Time, clock_ms: u64) {
+        if clock_ms > 0 && self.peers.contains_key(&from) {
+            let sample = ClockSample::new(clock_ms, requested_at, self.now);
+            self.clock_correction
+                .record_peer(from, requested_at, sample);
+            self.update_clock_correction();
+        }
+    }
+
+    /// Discards the clock of a node that has left all layouts.
+    pub(crate) fn forget_clock(&mut self, node: NodeId) {
+        self.clocks.forget(node);
+        self.clock_correction.forget(node);
+        self.compare_clocks();
+    }
+
+    fn update_clock_correction(&mut self) {
         let was_outlier = self.is_clock_outlier();
-        self.owner_clock_vote = self.compare_clock_samples();
+        let awaited = self.awaited_clock_samples();
+        self.clock_correction.vote(&awaited);
+        self.update_wall_clock();
         if self.is_clock_outlier() && !was_outlier {
             log_warn!(
                 self,
-                "clock differs from most peers; stepping aside as owner of linearizable keys",
-                skew_seconds_min = OUTLIER_SKEW.as_secs()
+                "clock differs from most peers; using their median time",
+                skew_seconds_min = OUTLIER_SKEW_MS / 1_000
             );
         } else if was_outlier && !self.is_clock_outlier() {
-            log_debug!(self, "clock agrees with peers again; resuming ownership");
+            log_debug!(self, "clock agrees with peers again");
         }
     }
 
-    /// Whether a majority of all clocks, counting this node's own, differ from the local clock in
-    /// the same direction.
-    pub(crate) fn is_clock_outlier(&self) -> bool {
-        self.owner_clock_vote == ClockVote::Outvoted
-    }
-
-    /// Whether this node has just started, and the next reply may show that its clock is an
-    /// outlier.
-    pub(crate) fn awaits_clock_tiebreak(&self) -> bool {
-        self.owner_clock_vote == ClockVote::Tied
-            && self.is_starting()
-            && self.peers.values().any(|peer| peer.clock.is_none())
-    }
-
-    fn compare_clock_samples(&self) -> ClockVote {
-        let local_ms = self.clocks.local_time_ms(self.now);
-        if local_ms == 0 {
-            return ClockVote::Accepted;
+    /// Returns the peers that have not provided a clock sample since the last step or the start,
+    /// and should do so soon. An isolated node awaits none.
+    fn awaited_clock_samples(&self) -> Vec<NodeId> {
+        let mut awaited = Vec::new();
+        if !self.peers.values().any(|peer| peer.up) {
+            return awaited;
         }
-        let threshold = if self.is_clock_outlier() {
-            RECOVERED_SKEW
-        } else {
-            OUTLIER_SKEW
-        };
-        let mut ahead = 0;
-        let mut behind = 0;
-        let mut agreeing = 1;
-        for sample in self.peers.values().filter_map(|peer| peer.clock) {
-            match sample.compare(self.now, local_ms, threshold) {
-                Ordering::Greater => ahead += 1,
-                Ordering::Less => behind += 1,
-                Ordering::Equal => agreeing += 1,
+        for (node, peer) in self.peers.iter() {
+            let requested_at = peer.up_since.max(self.clock_correction.stepped_at());
+            let is_due = peer.up && self.now.since(requested_at) < SAMPLE_WAIT;
+            if (is_due || self.may_connect_soon(*node))
+                && !self.clock_correction.has_current_sample(*node)
+            {
+                awaited.push(*node);
             }
         }
-        ClockVote::tally(usize::max(ahead, behind), ahead + behind + agreeing)
+        awaited
+    }
+
+    /// Whether a majority of all clocks, counting this node's own, differ from the local clock by
+    /// seconds in the same direction.
+    pub(crate) fn is_clock_outlier(&self) -> bool {
+        self.clock_correction.is_outlier()
+    }
+
+    /// Whether new requests must wait, because the next clock samples decide which time they use.
+    pub(crate) fn awaits_clock_samples(&self) -> bool {
+        self.clock_correction.is_pending() && !self.has_large_skew()
+    }
+
+    /// Whether the rule for skew above 30 minutes applies, which has its own median.
+    fn has_large_skew(&self) -> bool {
+        matches!(
+            self.clock_state(),
+            ClockState::Skewed(_) | ClockState::OutvotedBeforeRestart
+        )
+    }
+
+    /// Returns the milliseconds to add to the local wall clock if it is an outlier.
+    fn clock_correction_ms(&self) -> i64 {
+        let offset_ms = self.clock_correction.offset_ms();
+        // Ignore a larger offset. It comes from peers that the rule for large skew no longer
+        // counts, because they are down. The margin leaves no gap between the two rules.
+        let offset_ms_max = self.config.limits.clock_off_max.as_millis() as u64 + OUTLIER_SKEW_MS;
+        if offset_ms == 0 || offset_ms.unsigned_abs() > offset_ms_max || self.has_large_skew() {
+            return 0;
+        }
+        offset_ms
     }
 
     /// The number of nodes that report their clocks to each other, including this one.
@@ -143,7 +169,8 @@ impl NodeContext {
         let now = self.now;
         let nodes = self.clock_reporter_count();
         let skew_max = self.config.limits.ttl_skew_max;
-        let wall_clock = self.clocks.wall_clock(now, nodes, skew_max);
+        let correction_ms = self.clock_correction_ms();
+        let wall_clock = self.clocks.wall_clock(now, correction_ms, nodes, skew_max);
         self.replica.set_wall_clock(wall_clock);
     }
 

@@ -63,11 +63,6 @@ impl NodeContext {
     pub(crate) fn check_should_propose(&self, vnode: VnodeId) -> Result<(), Rejection> {
         self.check_may_propose(vnode)?;
         self.check_owner_clock(vnode)?;
-        if self.awaits_clock_tiebreak() {
-            return Err(Rejection::Recovering(
-                "initial clock skew check pending".to_owned(),
-            ));
-        }
         self.check_duel_backoff(vnode)
     }
 

@@ -46,8 +46,8 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::api::{Caller, Event, Output};
 use crate::cluster::buckets::BucketCatalog;
-use crate::cluster::clock_sample::ClockSample;
-use crate::cluster::clocks::{ClockSkewMonitor, ClockVote};
+use crate::cluster::clock_correction::ClockCorrection;
+use crate::cluster::clocks::ClockSkewMonitor;
 use crate::cluster::duels::DuelTracker;
 use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::LayoutView;
@@ -107,6 +107,7 @@ pub(crate) struct NodeContext {
     pub(crate) host_stats: HostStats,
     /// Tracks the skew between this node's wall clock and those of its peers.
     pub(crate) clocks: ClockSkewMonitor,
+    clock_correction: ClockCorrection,
     /// The persisted majority of nodes whose wall clocks disagree with this node's.
     stored_outvoted_by: BTreeSet<NodeId>,
     regions: RegionTracker,
@@ -117,8 +118,6 @@ pub(crate) struct NodeContext {
     layouts_sent_at: SmallMap<NodeId, Time>,
     pub(crate) freshness: ReplicaFreshness,
     pub(crate) duels: DuelTracker,
-    /// The result of comparing this node's clock with the [`ClockSample`]s of its peers.
-    owner_clock_vote: ClockVote,
     /// Maintenance requests that are waiting for a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub(crate) rng: ChaCha12Rng,
@@ -148,9 +147,6 @@ pub(crate) struct Peer {
     /// and the number of unanswered requests.
     pub(crate) table_retry: (Time, u32),
     pub(crate) health: PeerHealth,
-    /// The clock sample from the peer's last reply to a commit report. It remains valid while the
-    /// peer is down.
-    pub(crate) clock: Option<ClockSample>,
     /// The peer's recent response times.
     pub(crate) stats: PeerStats,
     /// The id of the secret with which the peer authenticates causal contexts, once reported.
@@ -264,13 +260,13 @@ impl NodeContext {
             next_id,
             host_stats: HostStats::default(),
             clocks: ClockSkewMonitor::default(),
+            clock_correction: ClockCorrection::default(),
             stored_outvoted_by: BTreeSet::new(),
             regions: RegionTracker::default(),
             new_keyspaces: Vec::new(),
             layouts_sent_at: SmallMap::new(),
             freshness: ReplicaFreshness::default(),
             duels: DuelTracker::default(),
-            owner_clock_vote: ClockVote::Accepted,
             pending_requests: BTreeMap::new(),
             rng,
             warning_limiter: WarningLimiter::default(),

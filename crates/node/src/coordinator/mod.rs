@@ -8,7 +8,7 @@
 //! | accept | `routing` is the entry point. `validation`, `operations` and `session` check and decode a `key_request`. |
 //! | classify | `paths` selects the quorum, owner-serialized or consensus path. |
 //! | route | `locality` and `destination` choose the coordinator, and `forward` sends the request there. |
-//! | wait | `waiting` holds requests for `prefetch`, `ownership` and `reservations`. |
+//! | wait | `waiting` holds requests for clock samples, `prefetch`, `ownership` and `reservations`. |
 //! | execute | `write`, `read`, `consensus`, `list` and `admin`. `requirements` resolves R and W. |
 //! | handle events | `dispatch`, `timers` and `layout_change` |
 //! | respond | `responses` and `completion`. `explain` and `request_log` only observe. |
@@ -98,6 +98,8 @@ pub(crate) struct Coordinator {
     hedging: HedgeBudget,
     repairs: ReadRepairQueue,
     reservations: Reservations,
+    /// The requests in [`Stage::Clock`](waiting::Stage::Clock), oldest first.
+    clock_waiters: VecDeque<RequestId>,
     /// The number of unacknowledged hints sent to fallbacks.
     hint_writes: usize,
     pub(crate) ownerships: OwnershipTable,
@@ -119,6 +121,7 @@ impl Coordinator {
             hedging,
             repairs: ReadRepairQueue::default(),
             reservations: Reservations::default(),
+            clock_waiters: VecDeque::new(),
             hint_writes: 0,
             ownerships: OwnershipTable::default(),
             proposers: ProposerTable::default(),

@@ -51,7 +51,10 @@ pub(crate) fn prefetch_condition_for_records(
 }
 
 fn is_prefetched(req: &KeyRequest) -> bool {
-    !matches!(req.passed, Stage::Validation | Stage::Forwarding)
+    !matches!(
+        req.passed,
+        Stage::Validation | Stage::Clock | Stage::Forwarding
+    )
 }
 
 /// The rows of a request's keys: records on a replica, and hints on a fallback.

@@ -34,6 +34,15 @@ impl Coordinator {
             return Ok(());
         }
         let request_cx = self.validate(cx, reply_to, &header, &request)?;
+        let uses_time = matches!(
+            request,
+            Request::Get(_) | Request::Write(_) | Request::List(_)
+        );
+        if uses_time && cx.awaits_clock_samples() {
+            let id = self.wait_in_stage(cx, request_cx, header, request, Stage::Clock);
+            self.clock_waiters.push_back(id);
+            return Ok(());
+        }
         self.route(cx, request_cx, header, request, Stage::Validation)
     }
 
@@ -63,7 +72,7 @@ impl Coordinator {
             header,
             request,
         } = *waiting;
-        if matches!(stage, Stage::Forwarding | Stage::Reservation) {
+        if matches!(stage, Stage::Clock | Stage::Forwarding | Stage::Reservation) {
             // Restart the hedge and escalation timeouts, because the time spent waiting here was
             // not replica latency.
             request_cx.began = cx.now;

@@ -15,6 +15,9 @@ use crate::time::Time;
 pub(crate) enum Stage {
     /// The request is checked against all limits (`validation`).
     Validation,
+    /// The request waits for the samples that decide whether the wall clock is right
+    /// (`cluster::clock_correction`).
+    Clock,
     /// The request is forwarded (`forward`), and returns here if the other nodes reject it.
     Forwarding,
     /// A write waits until its rows are in memory (`context::parked`).
@@ -65,6 +68,14 @@ impl Coordinator {
         let id = *request_cx.waiting_id.get_or_insert_with(|| cx.fresh_id());
         self.insert(id, request_cx, RequestKind::Waiting(Box::new(waiting)));
         id
+    }
+
+    /// Removes and returns the oldest request in [`Stage::Clock`], unless it must keep waiting.
+    pub(crate) fn pop_clock_waiter(&mut self, cx: &NodeContext) -> Option<RequestId> {
+        if self.clock_waiters.is_empty() || cx.awaits_clock_samples() {
+            return None;
+        }
+        self.clock_waiters.pop_front()
     }
 
     /// The deadline of an in-flight request.

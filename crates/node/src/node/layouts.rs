@@ -194,8 +194,7 @@ impl Node {
         for node in peers.into_iter().filter(|n| !members.contains(n)) {
             self.lose_peer(node);
             self.cx.peers.remove(&node);
-            self.cx.clocks.forget(node);
-            self.cx.compare_clocks();
+            self.cx.forget_clock(node);
         }
     }
 

@@ -314,17 +314,7 @@ impl Node {
                 });
                 self.cx.host_stats = *host_stats;
                 self.cx.sample_region_queues();
-                let off_max = self.cx.config.limits.clock_off_max;
-                self.cx
-                    .clocks
-                    .record_local(now, self.cx.host_stats.clock_ms, off_max);
-                let was_outlier = self.cx.is_clock_outlier();
-                self.cx.compare_clocks();
-                if self.cx.is_clock_outlier() && !was_outlier && self.cx.check_clock().is_ok() {
-                    // Request new clock samples, because the old ones are outdated if a suspend has
-                    // stopped the monotonic clock.
-                    self.cx.report_commits(self.cx.up_peers());
-                }
+                self.cx.record_local_clock(self.cx.host_stats.clock_ms);
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
                     self.coordinator.reroute_parked_writes(&mut self.cx);
@@ -333,6 +323,7 @@ impl Node {
                 }
                 self.sweeper.step(&mut self.cx);
             }
+            Input::ClockStep(clock_ms) => self.cx.record_local_clock(clock_ms),
             Input::Wake => {}
             Input::FoundCluster => {
                 self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::FoundCluster))
@@ -343,6 +334,7 @@ impl Node {
             Input::Drain => self.coordinator.drain(&mut self.cx),
         }
         self.process_local_messages();
+        self.resume_clock_waiters();
         self.on_timers();
         // Background work runs only on `Input::Wake`. Otherwise a stream of inputs, or the disk
         // progress caused by one time slice, would start the next slice immediately.

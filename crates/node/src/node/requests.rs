@@ -171,6 +171,14 @@ impl Node {
         }
     }
 
+    /// Starts the requests that have waited for clock samples, once the vote is decided.
+    pub(crate) fn resume_clock_waiters(&mut self) {
+        while let Some(id) = self.coordinator.pop_clock_waiter(&self.cx) {
+            self.coordinator.resume(&mut self.cx, id);
+            self.process_local_messages();
+        }
+    }
+
     /// Handles all timers that are due.
     pub(crate) fn on_timers(&mut self) {
         while let Some((id, timer)) = self.coordinator.pop_due_timer(&mut self.cx) {

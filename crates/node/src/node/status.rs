@@ -139,6 +139,13 @@ impl Node {
         unhealthy.find_map(|(node, symptom)| (node == self.cx.config.me).then_some(symptom))
     }
 
+    /// The milliseconds that this node adds to its wall clock, because most peers contradict it.
+    #[must_use]
+    pub fn clock_correction_ms(&self) -> i64 {
+        let local_ms = self.cx.clocks.local_time_ms(self.cx.now);
+        self.cx.replica.wall_clock().now_ms as i64 - local_ms as i64
+    }
+
     /// The nodes that this node avoids as coordinators, possibly including itself.
     #[must_use]
     pub fn avoided(&self) -> &[NodeId] {

@@ -245,7 +245,7 @@ fn downtime_between_two_handoff_failures_causes_no_warning() {
 }
 
 #[test]
-fn an_owner_that_steps_aside_reports_its_clock_once() {
+fn a_node_that_corrects_its_clock_reports_it_once() {
     let mut c = Cluster::at_rest_with_spares(3, 0, no_maintenance())
         .with_bucket(linearizable(BucketKind::MultiValue))
         .warmed_up();
@@ -257,9 +257,9 @@ fn an_owner_that_steps_aside_reports_its_clock_once() {
         }
     });
     let node = field("node", owner);
-    assert_logged(&log, &["WARN", "clock differs", "stepping aside", &node]);
+    assert_logged(&log, &["WARN", "clock differs", "median time", &node]);
     assert_eq!(count(&log, &["WARN"]), 1, "{log}");
-    assert_logged(&log, &["DEBUG", "resuming ownership", &node]);
+    assert_logged(&log, &["DEBUG", "clock agrees", &node]);
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod bucket_updates;
 mod buckets;
 mod budgets;
 mod catch_up;
+mod clock_correction;
 mod clocks;
 mod conditions;
 mod corrupt_metadata;

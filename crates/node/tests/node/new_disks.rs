@@ -71,6 +71,7 @@ fn l1_a_node_with_an_empty_disk_does_not_report_that_a_linearizable_key_is_missi
     c.deliver_all(|e| !is_table(e));
     c.hold(is_table);
     c.submit(2, get(KEY).with(single_replica()));
+    c.settle_without(|e| is_table(e) || is_forwarded(e));
     assert_eq!(c.recipients(is_forwarded), [0]);
 }
 

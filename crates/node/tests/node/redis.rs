@@ -16,15 +16,16 @@ fn concurrent_increments_return_unique_values() {
     }
 }
 
-/// The clock of the second replica is ten minutes ahead. It forwards the read of a script to the
+/// The clock of the second replica is four seconds ahead. It forwards the read of a script to the
 /// first replica, which also makes the write. So both agree that the value has not expired.
 #[test]
 fn a_script_reads_from_the_write_owner() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [first, second, _] = c.primaries("limit");
+    c.advance_clocks(MS);
     c.redis(first, "limit", "INCR");
-    c.redis(first, "limit", "PEXPIRE 60000");
-    c.set_clock(second, 10 * 60 * 1_000);
+    c.redis(first, "limit", "PEXPIRE 3000");
+    c.set_clock_to(second, c.now_ms() + 4_000);
     assert_eq!(c.call(second, get("limit")), KeyResponse::Absent.into());
 
     let before_write = Options {

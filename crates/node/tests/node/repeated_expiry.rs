@@ -127,12 +127,12 @@ fn all_parts_of_the_latest_value_are_retained() {
     assert_eq!(c.value(0), set(&["a", "b", "c"]));
 }
 
-/// The clock of n1 is behind by more than the life of a value. It still counts for the first value
-/// when n0 begins the third one.
+/// The clock of n1 is behind by more than the life of a value, and no third clock corrects it. It
+/// still counts for the first value when n0 begins the third one.
 #[test]
 fn a_node_whose_clock_is_behind_continues_the_present_value() {
-    let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = |by| with_expiry(increment(by), ExpirySpec::MsIfNew(ms(TTL))).with(w(3));
+    let mut c = Cluster::expiring(2, BucketKind::Counter);
+    let count = |by| with_expiry(increment(by), ExpirySpec::MsIfNew(ms(TTL))).with(w(2));
     c.change(0, count(1));
     for by in [10, 100] {
         c.advance_clocks(TTL);

@@ -74,14 +74,17 @@ fn a_queued_request_does_not_use_a_clock_that_has_stepped() {
 
 #[test]
 fn a_node_that_boots_with_a_fast_clock_removes_no_value() {
-    let (mut c, [owner, second, _]) = caught_up();
+    let (mut c, [owner, second, third]) = caught_up();
     fenced(&mut c, owner, with_test_ttl(put(KEY, "v")));
     c.close_links(owner);
     c.stop_and_start(owner);
     set_skew(&mut c, owner, 90_000);
     c.link(owner, second);
     c.settle();
-    assert_eq!(current(&mut c, second), ["v"]);
+    let caller = c.submit(second, get(KEY));
+    c.run_for(SECOND / 2);
+    c.link(owner, third);
+    assert_eq!(c.wait_for(caller).values(), ["v"]);
 }
 
 #[test]
