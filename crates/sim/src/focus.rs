@@ -31,6 +31,8 @@ pub enum TargetScenario {
     Zombies,
     /// The clocks of a whole region jump, and the region is cut off (rule R10).
     WrongRegion,
+    /// One clock is between five seconds and 30 minutes off (decision 13).
+    WrongClock,
     /// Clients update a bucket on both sides of a partition between regions (decision 9).
     BucketUpdates,
     /// Operation ids expire while a replica that has counted them is cut off (decision 65).
@@ -73,6 +75,11 @@ impl TargetScenario {
                 ..FaultModel::none()
             },
             TargetScenario::WrongRegion => FaultModel::none(),
+            // Lose merges, so that a write often misses the previous one, and timestamps decide.
+            TargetScenario::WrongClock => FaultModel {
+                merge_loss: 0.3,
+                ..FaultModel::none()
+            },
             TargetScenario::BucketUpdates => injecting(&[FaultKind::Partition], 4_000),
             TargetScenario::Zombies => FaultModel {
                 merge_loss: 0.2,
@@ -132,7 +139,7 @@ impl TargetScenario {
                 ttls: 0.5,
                 ..plain(8, 200, 800)
             },
-            TargetScenario::ExpiredIds => OperationMix::default(),
+            TargetScenario::ExpiredIds | TargetScenario::WrongClock => OperationMix::default(),
             TargetScenario::BucketUpdates => plain(4, 100, 2_000),
             TargetScenario::Zombies => OperationMix {
                 deletes: 0.4,
@@ -149,6 +156,7 @@ impl TargetScenario {
                 | TargetScenario::MissedExtensions
                 | TargetScenario::MissedOverwrites
                 | TargetScenario::Zombies
+                | TargetScenario::WrongClock
                 | TargetScenario::ExpiredIds
         )
     }

@@ -16,6 +16,7 @@ pub(crate) mod random;
 pub(crate) mod restarts;
 pub(crate) mod retirements;
 pub(crate) mod updates;
+pub(crate) mod wrong_clock;
 pub(crate) mod wrong_region;
 
 use quorate_protocol::Request;

@@ -336,7 +336,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 37] = [
+    pub const ALL: [Profile; 38] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -372,6 +372,7 @@ impl Profile {
         Profile::focused(TargetScenario::StaleHints),
         Profile::focused(TargetScenario::Zombies),
         Profile::focused(TargetScenario::WrongRegion),
+        Profile::focused(TargetScenario::WrongClock),
         Profile::focused(TargetScenario::BucketUpdates),
         Profile::focused(TargetScenario::ExpiredIds),
     ];
@@ -411,6 +412,11 @@ impl Profile {
                 regions: 2,
                 copies: 2,
                 nodes: (4, 6),
+                ..small
+            },
+            TargetScenario::WrongClock => Profile {
+                name: "wrong-clock",
+                nodes: (3, 5),
                 ..small
             },
             TargetScenario::BucketUpdates => Profile {

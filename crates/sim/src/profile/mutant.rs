@@ -210,6 +210,12 @@ pub enum Mutant {
     /// Replies to commit reports confirm any clock, so a replica with a skewed clock remains the
     /// write owner (against rule L13).
     HideOwnerSkew,
+    /// Like [`Mutant::HideOwnerSkew`], so that a node uses its skewed clock for operation ids,
+    /// expiry and timestamps (against decision 13).
+    UseOwnClock,
+    /// After a suspension, a node keeps the time that its old clock samples imply, until new ones
+    /// contradict it (against decision 13).
+    TrustStaleSamples,
     /// A proposer serves forwarded requests during its backoff, so duelling proposers livelock.
     IgnoreDuelBackoff,
     /// Coordinators compute the majority of a write from the initial number of replicas (against
@@ -283,6 +289,9 @@ impl Mutant {
                 ..Profile::SHORT
             },
             Mutant::SkipUnreachableRegions => Profile::focused(TargetScenario::BucketUpdates),
+            Mutant::UseOwnClock | Mutant::TrustStaleSamples => {
+                Profile::focused(TargetScenario::WrongClock)
+            }
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

@@ -18,6 +18,7 @@ use crate::faults::random::RandomFaults;
 use crate::faults::restarts::RollingRestartFault;
 use crate::faults::retirements::RegionRejoinFault;
 use crate::faults::updates::RollingUpgradeFault;
+use crate::faults::wrong_clock::WrongClockFault;
 use crate::faults::wrong_region::RegionClockJumpFault;
 use crate::focus::TargetScenario;
 use crate::profile::Profile;
@@ -39,6 +40,7 @@ use crate::workloads::redis::RedisWorkload;
 use crate::workloads::registers::RegisterWorkload;
 use crate::workloads::retirements::RetirementWorkload;
 use crate::workloads::sequences::SequenceWorkload;
+use crate::workloads::timed::TimedWorkload;
 use crate::workloads::transfers::TransferWorkload;
 use crate::workloads::watchers::WatchWorkload;
 use crate::world::World;
@@ -55,6 +57,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     } else if profile.counters {
         actors.add_workload(CrdtWorkload::for_counters(seed, profile));
         actors.add_checker(OperationIdChecker::default());
+    } else if profile.focus == Some(TargetScenario::WrongClock) {
+        actors.add_workload(TimedWorkload::new(seed));
+        actors.add_fault(WrongClockFault::default());
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {

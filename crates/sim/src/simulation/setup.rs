@@ -76,9 +76,9 @@ impl Setup {
             prepare_lifecycle(&mut world, seed);
         }
         tune_maintenance(&mut world.cluster.limits, profile, cold_reads.as_ref());
-        if profile.degraded {
-            // Allow the production clock skew, so that the degraded node's fast clock stays within
-            // the margin for purging expired values.
+        if profile.degraded || profile.focus == Some(TargetScenario::WrongClock) {
+            // Allow the production clock skew, so that the one fast clock stays within the margin
+            // for purging expired values.
             world.cluster.limits.ttl_skew_max = Limits::default().ttl_skew_max;
         }
         Setup {

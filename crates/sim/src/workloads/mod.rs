@@ -22,6 +22,7 @@ pub(crate) mod redis;
 pub(crate) mod registers;
 pub(crate) mod retirements;
 pub(crate) mod sequences;
+pub(crate) mod timed;
 pub(crate) mod transfers;
 pub(crate) mod watchers;
 

@@ -55,6 +55,8 @@ pub(crate) struct Host {
     pub(crate) offset_ms: i64,
     /// The additional clock error during a clock jump, in milliseconds.
     pub(crate) jump_ms: i64,
+    /// How long suspensions have stopped the monotonic clock, in microseconds.
+    pub(super) suspended_us: u64,
     /// The random seed for all starts of this node. Only the mutant `ReuseCounter` uses it.
     pub(super) seed: [u8; 32],
     /// The cause of data loss to report to the node at its next start.
@@ -84,10 +86,17 @@ impl Host {
             reads_fail: 0.0,
             offset_ms: rng.random_range(-offset_ms_max..=offset_ms_max),
             jump_ms: 0,
+            suspended_us: 0,
             seed,
             loss: None,
             is_replaced: false,
         }
+    }
+
+    /// The simulation time at which the node's next timer is due.
+    pub(super) fn wake_at(&self) -> Option<u64> {
+        let at = self.node.as_ref()?.wake_at()?;
+        Some(at.0.saturating_add(self.suspended_us))
     }
 
     pub(crate) fn monitors(&self, peer: usize) -> bool {

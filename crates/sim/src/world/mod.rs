@@ -20,7 +20,7 @@ mod wire;
 use std::any::TypeId;
 use std::time::Duration;
 
-use quorate_node::{Input, Node, Time};
+use quorate_node::{Input, Time};
 use quorate_protocol::{Message, ReplicaRequest};
 use quorate_storage::Family;
 use rand_chacha::ChaCha12Rng;
@@ -363,8 +363,7 @@ impl World {
                     host.wakes = host.wakes.split_off(&(self.now + 1));
                     // Wake the node only if its timer is still due, because it may have moved the
                     // deadline.
-                    let wake_at = host.node.as_ref().and_then(Node::wake_at);
-                    if wake_at.is_some_and(|at| at.0 <= self.now) {
+                    if host.wake_at().is_some_and(|at| at <= self.now) {
                         self.handle_input(node, Input::Wake);
                     } else {
                         self.schedule_follow_up_events(node);

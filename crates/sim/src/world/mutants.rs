@@ -633,7 +633,7 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
                 };
             }
         }
-        (Mutant::HideOwnerSkew, MaintenanceReply::Known { clock_ms, .. }) => {
+        (Mutant::HideOwnerSkew | Mutant::UseOwnClock, MaintenanceReply::Known { clock_ms, .. }) => {
             *clock_ms = world.clock_ms(to);
         }
         (Mutant::ForgetCommits, MaintenanceReply::Known { commit, .. }) => *commit = 0,

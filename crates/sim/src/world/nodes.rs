@@ -120,6 +120,13 @@ impl World {
         }
     }
 
+    /// Resumes a paused node whose monotonic clock has stood still for `duration_us`.
+    pub(crate) fn resume_from_suspension(&mut self, i: usize, duration_us: u64) {
+        self.cluster.hosts[i].suspended_us += duration_us;
+        self.resume(i);
+        self.handle_input(i, Input::ClockStep(self.reported_clock_ms(i)));
+    }
+
     /// Starts a graceful shutdown of a running node. It restarts after `restart_us`, or once it has
     /// stopped if that takes longer.
     pub(crate) fn request_shutdown(&mut self, node: usize, restart_us: u64) {
@@ -198,7 +205,7 @@ impl World {
         let mut handler = InputHandler {
             node,
             disk: &host.disk,
-            now: Time(self.now),
+            now: Time(self.now - host.suspended_us),
             out: &mut out,
         };
         let span = log_span(self.now);
@@ -229,10 +236,10 @@ impl World {
 
     pub(super) fn schedule_follow_up_events(&mut self, i: usize) {
         let host = &mut self.cluster.hosts[i];
-        let Some(node) = &host.node else {
+        if host.node.is_none() {
             return;
-        };
-        if let Some(Time(at)) = node.wake_at()
+        }
+        if let Some(at) = host.wake_at()
             && host.wakes.first().is_none_or(|planned| at < *planned)
         {
             host.wakes.insert(at);
@@ -429,6 +436,15 @@ impl World {
         (EPOCH_MS + self.now / 1_000).saturating_add_signed(host.offset_ms + host.jump_ms)
     }
 
+    /// Returns the wall-clock time that a node's driver reports to it.
+    fn reported_clock_ms(&self, i: usize) -> u64 {
+        let hidden_us = match self.profile.mutant {
+            Some(Mutant::TrustStaleSamples) => self.cluster.hosts[i].suspended_us,
+            _ => 0,
+        };
+        self.clock_ms(i) - hidden_us / 1_000
+    }
+
     /// Offsets a node's clock by `jump_ms`. Zero corrects it.
     pub(crate) fn set_clock_jump(&mut self, i: usize, jump_ms: i64) {
         self.cluster.hosts[i].jump_ms = jump_ms;
@@ -448,7 +464,7 @@ impl World {
             disk_reserve_bytes: DISK_RESERVE_BYTES,
             is_saturated: self.has_backlog(i),
             reads_hang: self.cluster.hosts[i].reads_hang_until > self.now,
-            clock_ms: self.clock_ms(i),
+            clock_ms: self.reported_clock_ms(i),
             ..HostStats::default()
         };
         self.handle_input(i, Input::HostStats(Box::new(host_stats)));

@@ -100,6 +100,8 @@ test_mutants! {
     ProlongLeases
     HideDegradation
     HideOwnerSkew
+    UseOwnClock
+    TrustStaleSamples
     IgnoreDuelBackoff
     CountInitialReplicas
     DescribeInitialSet
