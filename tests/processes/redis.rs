@@ -3,8 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use quorate_tests::{Cluster, RedisClient};
+use quorate_tests::{Cluster, RedisClient, wait_until};
 use rustix::process::Signal;
+
+use crate::faults::guarantees::consensus::shift_clock;
 
 /// A third of the keys have their first replica on the node that hangs. That node may run their
 /// `SET`s when it continues, after later ones. So these must not be acknowledged.
@@ -55,5 +57,38 @@ fn the_timestamps_of_a_busy_node_do_not_lag_behind_its_clock() {
             let stamp_ms = expiry.parse::<u128>().unwrap() - 1_000_000;
             assert!(sent_ms <= stamp_ms + 2, "{} ms behind", sent_ms - stamp_ms);
         }
+    }
+}
+
+#[test]
+#[ignore = "needs a C compiler"]
+fn a_node_with_a_wrong_clock_uses_the_time_of_its_peers() {
+    const BOUND: Duration = Duration::from_secs(60);
+    let (mut cluster, addresses) = Cluster::start_for_redis(3, |_| {});
+    cluster.stop_node(1, BOUND);
+    let mut server = cluster.server(1);
+    server.args(["--redis-listen", &addresses[0]]);
+    shift_clock(&cluster, &mut server, 20 * 60);
+    cluster.start_node_as(1, &mut server);
+    cluster.await_all();
+
+    let mut client = RedisClient::connect(&addresses[0]);
+    let is_corrected = wait_until(BOUND, || {
+        let seconds = client.call(&["EVAL", "return redis.call('TIME')[1]", "0"]);
+        let now_s = UNIX_EPOCH.elapsed().unwrap().as_secs();
+        seconds.parse().is_ok_and(|s: u64| s.abs_diff(now_s) < 60)
+    });
+    assert!(is_corrected);
+    // Node 1 owns about a third of these keys.
+    for key in 0..20 {
+        assert_eq!(
+            client.call(&["SET", &key.to_string(), "v", "EX", "300"]),
+            "+OK"
+        );
+        let ttl = client.call(&["TTL", &key.to_string()]);
+        assert!(
+            (200..=300).contains(&ttl[1..].parse::<i64>().unwrap()),
+            "{ttl}"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Role-based access control: checks each store request against the token of its client.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential};
@@ -125,6 +125,18 @@ impl RestrictedBackend {
         RestrictedBackend {
             sender,
             ..self.clone()
+        }
+    }
+
+    /// Returns the time since the Unix epoch, with the backend's clock correction.
+    pub(crate) fn unix_time(&self) -> Duration {
+        let system = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let correction_ms = self.backend.clock_correction_ms();
+        let correction = Duration::from_millis(correction_ms.unsigned_abs());
+        if correction_ms < 0 {
+            system.saturating_sub(correction)
+        } else {
+            system + correction
         }
     }
 

@@ -55,6 +55,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Records in the metrics that the gateway shed a request before it reached the backend.
     fn count_shed(&self) {}
 
+    /// The milliseconds that the backend's node adds to the system clock, because its peers
+    /// contradict that clock.
+    fn clock_correction_ms(&self) -> i64 {
+        0
+    }
+
     /// Whether requests can be served now.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! Connects the frontends for HTTP and Redis clients to the node in this process.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -42,6 +43,8 @@ pub(crate) struct LocalNode {
     pub(crate) events: EventSender,
     pub(crate) readiness: Readiness,
     pub(crate) saturated_flows: SaturatedFlows,
+    /// See [`Backend::clock_correction_ms`]. The driver updates it.
+    pub(crate) clock_correction_ms: Arc<AtomicI64>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) access: CredentialCache,
     /// Sends experiments to the [`DevCluster`](crate::DevCluster). `None` in all other clusters.
@@ -101,6 +104,10 @@ impl Backend for LocalNode {
 
     fn count_shed(&self) {
         self.metrics.record_early_shed();
+    }
+
+    fn clock_correction_ms(&self) -> i64 {
+        self.clock_correction_ms.load(Ordering::Relaxed)
     }
 
     fn ready(&self) -> Result<(), String> {

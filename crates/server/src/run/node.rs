@@ -633,7 +633,9 @@ async fn serve(
     let save_changes = access::save_changes(access.clone(), config.data_dir.clone());
     tasks.spawn(save_changes);
     let saturated_flows = SaturatedFlows::default();
+    let clock_correction_ms = Arc::default();
     let backend = LocalNode {
+        clock_correction_ms: Arc::clone(&clock_correction_ms),
         saturated_flows: saturated_flows.clone(),
         metrics: metrics.clone(),
         events,
@@ -690,6 +692,7 @@ async fn serve(
         certificates,
         check_https,
         saturated_flows,
+        clock_correction_ms,
         throttled_clients: config.frontends.limits.throttled_clients.clone(),
         request_limits: RequestLimits::new(checked),
         access,

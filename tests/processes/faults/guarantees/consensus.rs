@@ -321,7 +321,7 @@ impl FaultInjector {
 }
 
 /// Gives a command a wrong time of day. Its monotonic clock stays right.
-pub(super) fn shift_clock(cluster: &Cluster, command: &mut Command, seconds: i32) {
+pub(crate) fn shift_clock(cluster: &Cluster, command: &mut Command, seconds: i32) {
     let library = cluster.dir().join("wrong_clock.so");
     if !library.exists() {
         let source = library.with_extension("c");

@@ -18,7 +18,7 @@
 
 mod chains;
 mod clients;
-mod consensus;
+pub(crate) mod consensus;
 pub(crate) mod healthy;
 mod history;
 mod linearizable;

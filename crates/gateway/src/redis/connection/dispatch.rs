@@ -540,7 +540,7 @@ impl Connection {
                 );
                 Ok(Reply::bulk(text.await))
             }
-            P::Time => Ok(time_reply()),
+            P::Time => Ok(time_reply(&caller)),
             P::Ping => session.ping(arguments.rest()),
             P::Select => session.select(arguments),
             P::Auth => session.auth(arguments.rest()).await,

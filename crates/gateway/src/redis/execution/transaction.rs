@@ -7,7 +7,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_redis::{Command, Error, ExecutionMode, FrontendCommand, KeyCommand, Reply};
@@ -234,10 +234,8 @@ impl OptimisticTransaction {
 }
 
 /// `TIME`: returns the Unix time as seconds and microseconds.
-pub(crate) fn time_reply() -> Reply {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+pub(crate) fn time_reply(caller: &ClientContext) -> Reply {
+    let now = caller.backend.unix_time();
     let parts = [now.as_secs().to_string(), now.subsec_micros().to_string()];
     Reply::Array(parts.map(Reply::bulk).into())
 }
@@ -332,7 +330,7 @@ impl ScriptHost<'_, '_> {
                 self.read_set.run_each(command, arguments).await
             }
             ExecutionMode::MultiKey(..) => self.read_set.run_multi_key(command, arguments).await,
-            ExecutionMode::Frontend(_) | ExecutionMode::Keyless(_) => Ok(time_reply()),
+            ExecutionMode::Frontend(_) | ExecutionMode::Keyless(_) => Ok(time_reply(self.caller)),
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use quorate_protocol::{Header, Options, Rejection, Request, Response};
 use quorate_redis::Error;
@@ -26,10 +26,11 @@ pub(crate) struct Store {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Returns the wall-clock time, in milliseconds since the Unix epoch.
-pub(super) fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| now.as_millis() as u64)
+impl Store {
+    /// Returns the wall-clock time, in milliseconds since the Unix epoch.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.caller.backend.unix_time().as_millis() as u64
+    }
 }
 
 /// The options of gets and listings. For Redis clients, a database without a bucket is empty.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::{Get, KeyResponse, Rejection, Request, Response, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Error, KeyCommand, Reply, ValueBuffer};
 
-use super::client::{Store, now_ms, read_options};
+use super::client::{Store, read_options};
 use super::encoding::{EXISTS, RequestSize, decode_replies, encode_commands, to_store_key};
 use super::errors::{
     error_from_response, is_too_large, transaction_rejected_as_too_large, transaction_too_large,
@@ -243,7 +243,7 @@ impl Store {
         let replies = match response.await?.into_key_response() {
             Ok(KeyResponse::Replies(replies)) => decode_replies(&replies)?,
             // The bucket does not exist, so run the commands locally on an empty value.
-            Ok(KeyResponse::Absent) => ValueBuffer::new(None, None, now_ms())
+            Ok(KeyResponse::Absent) => ValueBuffer::new(None, None, self.now_ms())
                 .run_within_budget(commands(), &mut Budget::for_values(0)),
             Ok(_) => return Err(self.kind_mismatch()),
             Err(response) => return Err(error_from_response(response, false)),

@@ -9,7 +9,7 @@ use quorate_protocol::{
 use quorate_redis::{Error, KeyCommand, Reply, ValueBuffer, ValueLimits};
 use tokio::time::Instant;
 
-use super::client::{Store, now_ms, read_options};
+use super::client::{Store, read_options};
 use super::databases::{BUCKET_RETRY_DELAY, BUCKET_WAIT_MAX};
 use super::encoding::{encode_commands, to_store_key};
 use super::errors::{error_from_response, is_node_lost};
@@ -29,10 +29,10 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    fn new(found: Option<TypedValue>, limits: ValueLimits) -> Result<Snapshot, Error> {
+    fn new(found: Option<TypedValue>, limits: ValueLimits, now_ms: u64) -> Result<Snapshot, Error> {
         let Some(crdt) = found else {
             return Ok(Snapshot {
-                buffer: ValueBuffer::new(None, None, now_ms()).with_limits(limits),
+                buffer: ValueBuffer::new(None, None, now_ms).with_limits(limits),
                 context: Bytes::new(),
                 bytes: 0,
             });
@@ -41,7 +41,7 @@ impl Snapshot {
             return Err(Error::Unavailable("failed to decode value".into()));
         };
         let bytes = crdt.value.len() + crdt.context.len() + value.items() * Reply::BYTES;
-        let read_ms = crdt.read_ms.unwrap_or_else(now_ms);
+        let read_ms = crdt.read_ms.unwrap_or(now_ms);
         Ok(Snapshot {
             buffer: ValueBuffer::new(Some(value), crdt.expires_ms, read_ms).with_limits(limits),
             context: crdt.context,
@@ -102,7 +102,7 @@ impl Store {
             Err(response) => return Err(error_from_response(response, false)),
         };
         drop(reserved);
-        let read = Snapshot::new(found, limits)?;
+        let read = Snapshot::new(found, limits, self.now_ms())?;
         memory.take(read.bytes).map(|()| read)
     }
 

@@ -1,14 +1,14 @@
 //! Node health monitoring: disk failures, and the measurements taken once a second.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{Symptom, TrafficStats};
 use quorate_rocks::is_transient;
 use quorate_storage::Stats;
 
+use super::Driver;
 use super::recovery::RecoveryLog;
-use super::{Driver, wall_clock};
 use crate::host::colocated_nodes::ColocatedNodes;
 use crate::observe::metrics::NodeSample;
 use crate::run::event::HostSample;
@@ -170,7 +170,7 @@ impl Driver {
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
         let serves_redis = self.config.frontends.redis_listen.is_some();
-        let (now, clock_ms) = wall_clock::read(|| self.now(), || UNIX_EPOCH.elapsed().ok());
+        let (now, clock_ms) = self.read_wall_clock();
         let host = HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: uptime.as_secs(),

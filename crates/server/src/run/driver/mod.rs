@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::time::{Duration, Instant};
 
 use quorate_access::ThrottledClients;
@@ -157,6 +158,8 @@ pub(crate) struct DriverConfig {
     pub(crate) check_https: Arc<Notify>,
     /// The admission control flows whose queues are full. The gateway sheds their requests.
     pub(crate) saturated_flows: SaturatedFlows,
+    /// The node's correction of the system clock, which the gateway applies too.
+    pub(crate) clock_correction_ms: Arc<AtomicI64>,
     /// The clients that have reached a limit.
     pub(crate) throttled_clients: ThrottledClients,
     /// The limits on the requests of QUIC clients.
@@ -177,6 +180,8 @@ pub(crate) struct Driver {
     readiness: Readiness,
     /// The instant at which the sans-I/O node's clock reads zero.
     origin: Instant,
+    /// The wall-clock time at `origin`, as last reported to the sans-I/O node.
+    wall_clock_offset: Option<Duration>,
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
     connections: Connections,
@@ -256,6 +261,7 @@ impl Driver {
             node,
             config,
             readiness,
+            wall_clock_offset: None,
             origin: Instant::now(),
             is_starting: true,
             connections: Connections::default(),
@@ -340,6 +346,7 @@ impl Driver {
             if since_last_iteration > self.max_tolerated_silence() + HEARTBEAT {
                 self.on_process_stall(since_last_iteration);
             }
+            self.check_wall_clock(began);
             self.unhandled.extend(batch.drain(..));
             let arrived = self.unhandled.iter().find_map(Event::arrival_time);
             while let Some(event) = self.unhandled.pop_front() {
@@ -375,6 +382,7 @@ impl Driver {
                 self.check_decommission();
             }
             self.publish_overload();
+            self.publish_clock_correction();
             // While the node is not ready, recheck in every iteration, because any message may
             // change that.
             if !self.readiness.is_ready() {

@@ -4,22 +4,57 @@
 //! delay between the two readings becomes clock skew, so that an earlier write can win over a later
 //! one.
 
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use quorate_node::Time;
+use quorate_node::{Input, Time};
+
+use super::Driver;
 
 /// The number of clock readings. The thread may be preempted during a reading, so the fastest one
 /// is used.
 const READINGS: usize = 3;
 
+/// A change of the offset by this much is reported at once, instead of with the next host sample.
+const STEP_MIN: Duration = Duration::from_secs(1);
+
+impl Driver {
+    /// Returns the monotonic time and the matching wall-clock time, for the sans-I/O node.
+    pub(super) fn read_wall_clock(&mut self) -> (Time, u64) {
+        let (now, clock_ms) = read(|| self.now(), || UNIX_EPOCH.elapsed().ok());
+        let offset = Duration::from_millis(clock_ms).checked_sub(Duration::from_micros(now.0));
+        self.wall_clock_offset = offset;
+        (now, clock_ms)
+    }
+
+    /// Reports a step of the wall clock. After a suspension, the node would otherwise handle the
+    /// first requests with the time from before it.
+    pub(super) fn check_wall_clock(&mut self, now: Instant) {
+        let (Some(offset), Ok(actual)) = (self.wall_clock_offset, UNIX_EPOCH.elapsed()) else {
+            return;
+        };
+        let expected = offset + now.duration_since(self.origin);
+        if actual.abs_diff(expected) >= STEP_MIN {
+            let (now, clock_ms) = self.read_wall_clock();
+            self.node
+                .handle(now, Input::ClockStep(clock_ms), &mut self.outputs);
+        }
+    }
+
+    /// Passes the node's clock correction to the frontends.
+    pub(super) fn publish_clock_correction(&self) {
+        let correction_ms = self.node.clock_correction_ms();
+        self.config
+            .clock_correction_ms
+            .store(correction_ms, Ordering::Relaxed);
+    }
+}
+
 /// Reads both clocks, and returns the monotonic time and the matching wall-clock time.
 ///
 /// The wall-clock time is in milliseconds since the Unix epoch, or 0 if it is unknown. Because it
 /// is rounded down, the write timestamps derived from it may lag by up to 2 ms.
-pub(super) fn read(
-    monotonic: impl Fn() -> Time,
-    wall: impl Fn() -> Option<Duration>,
-) -> (Time, u64) {
+fn read(monotonic: impl Fn() -> Time, wall: impl Fn() -> Option<Duration>) -> (Time, u64) {
     let readings = (0..READINGS).map(|_| (monotonic(), wall(), monotonic()));
     let fastest = readings.min_by_key(|(before, _, after)| after.since(*before));
     let (_, wall, now) = fastest.expect("at least one clock reading");
