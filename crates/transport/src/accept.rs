@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::connection::{Connection, HandshakeOutput, canonical_address, code};
-use crate::dial::describe_accept_error;
+use crate::dial::{describe_accept_error, is_tls_failure};
 use crate::endpoint::Shared;
 use crate::frame;
 use crate::handshakes::{Admission, HandshakeLimiter, KnownPeers};
@@ -85,7 +85,7 @@ pub(crate) async fn run(
             Admission::Admitted(slot) => slot,
             Admission::Replaced(other, slot) => {
                 let reason = "stalled handshake evicted by a new connection";
-                log_rejection(&log_throttle, other, reason);
+                log_failure(&log_throttle, other, reason);
                 slot
             }
             Admission::Full => {
@@ -112,9 +112,13 @@ pub(crate) async fn run(
                 Err(HandshakeError::Abandoned) => {
                     tracing::debug!(%address, "peer cancelled connection attempt")
                 }
-                Err(HandshakeError::Rejected(reason)) => {
-                    log_rejection(&log_throttle, address, &reason)
+                Err(HandshakeError::Unauthenticated(reason)) => {
+                    match log_throttle.on_authentication_failure.get() {
+                        Some(report) => report(address, &reason),
+                        None => log_failure(&log_throttle, address, &reason),
+                    }
                 }
+                Err(HandshakeError::Other(reason)) => log_failure(&log_throttle, address, &reason),
             }
             drop(slot);
         });
@@ -127,8 +131,11 @@ enum HandshakeError {
     /// The peer cancelled its connection attempt, which is not an error. For example, a node
     /// redials when it learns that the other node has just started.
     Abandoned,
-    /// One side rejected the other, or the network failed.
-    Rejected(String),
+    /// One side rejected the other's certificate or TLS parameters.
+    Unauthenticated(String),
+    /// A failure that says nothing about the peer's credentials, such as a timeout. A congested
+    /// link causes these for legitimate peers.
+    Other(String),
 }
 
 impl From<&ConnectionError> for HandshakeError {
@@ -144,7 +151,10 @@ impl From<&ConnectionError> for HandshakeError {
             ConnectionError::ApplicationClosed(close) if close.error_code == code::DONE.into() => {
                 HandshakeError::Abandoned
             }
-            other => HandshakeError::Rejected(describe_accept_error(other)),
+            other if is_tls_failure(other) => {
+                HandshakeError::Unauthenticated(describe_accept_error(other))
+            }
+            other => HandshakeError::Other(describe_accept_error(other)),
         }
     }
 }
@@ -155,7 +165,7 @@ impl From<ReadExactError> for HandshakeError {
             ReadExactError::ReadError(ReadError::ConnectionLost(error)) => {
                 HandshakeError::from(&error)
             }
-            other => HandshakeError::Rejected(other.to_string()),
+            other => HandshakeError::Other(other.to_string()),
         }
     }
 }
@@ -164,7 +174,7 @@ impl From<WriteError> for HandshakeError {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::ConnectionLost(error) => HandshakeError::from(&error),
-            other => HandshakeError::Rejected(other.to_string()),
+            other => HandshakeError::Other(other.to_string()),
         }
     }
 }
@@ -180,13 +190,13 @@ async fn handshake(
         .map_err(|error| HandshakeError::from(&error))?;
     let quic = tokio::time::timeout_at(deadline, connecting)
         .await
-        .map_err(|_| HandshakeError::Rejected("handshake timed out".to_owned()))?
+        .map_err(|_| HandshakeError::Other("handshake timed out".to_owned()))?
         .map_err(|error| HandshakeError::from(&error))?;
     let exchanged =
         tokio::time::timeout_at(deadline, exchange_preambles(&quic, revocation, tuning))
             .await
             .unwrap_or_else(|_| {
-                Err(HandshakeError::Rejected(
+                Err(HandshakeError::Other(
                     "timed out waiting for preamble".into(),
                 ))
             });
@@ -199,7 +209,9 @@ async fn handshake(
             peer_max_frame,
         }),
         Err(failure) => {
-            if let HandshakeError::Rejected(reason) = &failure {
+            if let HandshakeError::Unauthenticated(reason) | HandshakeError::Other(reason) =
+                &failure
+            {
                 quic.close(code::UNUSED.into(), reason.as_bytes());
             }
             Err(failure)
@@ -213,7 +225,6 @@ async fn exchange_preambles(
     revocation: &RevocationChecker,
     tuning: &TransportSettings,
 ) -> Result<(quinn::SendStream, quinn::RecvStream, PeerName, u32), HandshakeError> {
-    let rejected = |reason: &dyn std::fmt::Display| HandshakeError::Rejected(reason.to_string());
     let certificates = quic.peer_identity().and_then(|identity| {
         identity
             .downcast::<Vec<rustls_pki_types::CertificateDer<'static>>>()
@@ -222,13 +233,14 @@ async fn exchange_preambles(
     let leaf = certificates
         .as_ref()
         .and_then(|chain| chain.first())
-        .ok_or_else(|| rejected(&"no peer certificate presented"))?;
+        .ok_or_else(|| HandshakeError::Unauthenticated("no peer certificate presented".into()))?;
     // The TLS handshake has already verified this certificate, so it only needs parsing.
-    let peer = PeerName::from_certificate(leaf).map_err(|error| rejected(&error))?;
+    let peer = PeerName::from_certificate(leaf)
+        .map_err(|error| HandshakeError::Unauthenticated(error.to_string()))?;
     if let Err(reason) = revocation.close_if_revoked(quic, &peer) {
         let address = canonical_address(quic.remote_address());
         revocation.record_attempt(&peer.identity, address, Instant::now());
-        return Err(HandshakeError::Rejected(reason));
+        return Err(HandshakeError::Unauthenticated(reason));
     }
 
     let (mut send, mut recv) = quic
@@ -237,16 +249,14 @@ async fn exchange_preambles(
         .map_err(|error| HandshakeError::from(&error))?;
     let mut preamble = [0; frame::PREAMBLE];
     recv.read_exact(&mut preamble).await?;
-    let peer_max_frame = frame::read_preamble(&preamble).map_err(|error| rejected(&error))?;
+    let peer_max_frame = frame::read_preamble(&preamble)
+        .map_err(|error| HandshakeError::Other(error.to_string()))?;
     let own = frame::preamble(tuning.max_frame_from(&peer.identity));
     send.write_all(&own).await?;
     Ok((send, recv, peer, peer_max_frame))
 }
 
-fn log_rejection(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
-    if let Some(report) = log_throttle.on_handshake_failure.get() {
-        return report(address, reason);
-    }
+fn log_failure(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
     if let Some(suppressed) =
         log_throttle.check_rate_limit(address.ip(), LogCategory::Handshake, Instant::now())
     {

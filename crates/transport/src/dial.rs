@@ -316,6 +316,15 @@ fn tls_alert(code: TransportErrorCode) -> Option<u8> {
         .then_some((code & 0xff) as u8)
 }
 
+/// Whether either side ended the handshake with a TLS alert. Lost or late packets cause none.
+pub(crate) fn is_tls_failure(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::TransportError(local) => tls_alert(local.code).is_some(),
+        ConnectionError::ConnectionClosed(close) => tls_alert(close.error_code).is_some(),
+        _ => false,
+    }
+}
+
 fn is_certificate_alert(alert: u8) -> bool {
     // The alerts 42 to 49, from bad_certificate to access_denied, are about certificates, except 47
     // (illegal_parameter).
@@ -358,6 +367,10 @@ pub(crate) fn describe_accept_error(error: &ConnectionError) -> String {
                 "incompatible protocol: peer does not support {}",
                 tls::alpn_name()
             ),
+            // This is quinn's wording for packet decryption, and is not about certificates.
+            None if local.reason == "authentication failed" => {
+                "failed to decrypt a packet, possibly a late one of an earlier handshake".into()
+            }
             _ => local.reason.clone(),
         },
         ConnectionError::ConnectionClosed(close) => {

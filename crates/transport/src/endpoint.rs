@@ -190,10 +190,15 @@ impl Endpoint {
         )
     }
 
-    /// Passes the address and the reason of each failed incoming handshake to `report`, instead of
-    /// logging them. There is no rate limit. Only the first call has an effect.
-    pub fn on_handshake_failure(&self, report: fn(SocketAddr, &str)) {
-        let _ = self.shared.log_throttle.on_handshake_failure.set(report);
+    /// Passes the address and the reason to `report` whenever an incoming handshake fails because
+    /// of a certificate or a TLS alert, instead of logging them. Other failures, such as timeouts,
+    /// are still logged. There is no rate limit. Only the first call has an effect.
+    pub fn on_authentication_failure(&self, report: fn(SocketAddr, &str)) {
+        let _ = self
+            .shared
+            .log_throttle
+            .on_authentication_failure
+            .set(report);
     }
 
     /// The identity of this endpoint.

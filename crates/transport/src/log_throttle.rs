@@ -26,8 +26,8 @@ pub(crate) enum LogCategory {
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
     recent: Mutex<HashMap<(IpAddr, LogCategory), ThrottleEntry>>,
-    /// If set, failed handshakes are passed to this callback instead of being logged.
-    pub(crate) on_handshake_failure: OnceLock<fn(SocketAddr, &str)>,
+    /// If set, authentication failures are passed to this callback instead of being logged.
+    pub(crate) on_authentication_failure: OnceLock<fn(SocketAddr, &str)>,
 }
 
 #[derive(Debug)]

@@ -201,7 +201,7 @@ impl<'a> Actor<'a> {
     }
 }
 
-/// Logs that a QUIC peer's handshake failed or was rejected.
+/// Logs that a QUIC handshake failed because of a certificate or a TLS alert.
 pub fn handshake_failed(address: SocketAddr, reason: &str) {
     let actor = Actor {
         credential: None,

@@ -364,7 +364,7 @@ fn run_once(
         let address = with_ipv4_fallback(config.quic_listen);
         let settings = transport_settings(checked);
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, settings)?;
-        endpoint.on_handshake_failure(quorate_access::audit::handshake_failed);
+        endpoint.on_authentication_failure(quorate_access::audit::handshake_failed);
         let listeners = Listeners::bind(&config.frontends)?;
         let addresses = ListenAddresses {
             quic: endpoint.local_addr(),

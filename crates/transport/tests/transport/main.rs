@@ -2,6 +2,7 @@
 //!
 //! `log` is a program of its own, because threads of other tests would disable its log.
 
+mod audit;
 mod common;
 mod datagrams;
 mod files;
