@@ -34,3 +34,24 @@ fn the_binary_prints_its_version_and_its_commands() {
         );
     }
 }
+
+#[test]
+#[cfg(all(target_os = "linux", target_feature = "sse4.2"))]
+#[ignore = "needs qemu-user"]
+fn an_old_cpu_gets_an_error_that_names_the_required_level() {
+    let run_on = |cpu: &str| {
+        Command::new("qemu-x86_64")
+            .args(["-cpu", cpu, env!("CARGO_BIN_EXE_quorate"), "--version"])
+            .output()
+            .expect("qemu-user is installed")
+    };
+    // Penryn is Nehalem's predecessor, and lacks only SSE4.2 and POPCNT.
+    for cpu in ["kvm64", "qemu64", "Penryn"] {
+        let output = run_on(cpu);
+        assert_eq!(output.status.code(), Some(1), "{cpu}: {output:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains("requires x86-64-v2"), "{cpu}: {stderr}");
+    }
+    let output = run_on("Nehalem");
+    assert!(output.status.success(), "{output:?}");
+}
