@@ -187,7 +187,8 @@ pub(crate) fn warnings(
             WarningCode::RegionLinkSaturated,
             format!(
                 "Link from region {from} to {to} is saturated: replication lag is {lag} and \
-                 the backlog is not shrinking. Add bandwidth or reduce cross-region writes."
+                 the backlog is not shrinking. Check the link for packet loss, add bandwidth, or \
+                 reduce cross-region writes."
             ),
         )
     });

@@ -117,6 +117,8 @@ mod revocation;
 mod socket;
 pub mod tls;
 mod tuning;
+#[cfg(all(test, feature = "ca"))]
+mod virtual_link;
 
 pub use accept::Acceptor;
 pub use background::Priority;

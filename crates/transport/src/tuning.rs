@@ -15,6 +15,16 @@ const MIB: usize = 1024 * KIB;
 /// after a stall would first process outdated ones.
 const DATAGRAM_BUFFER: usize = 64 * KIB;
 
+/// A packet counts as lost once a packet this much newer is acknowledged. With the 3 of RFC 9002,
+/// slight reordering looks like congestion. A higher value would only delay retransmissions,
+/// because quinn's receiver discards a packet that is this far behind. See decision 67.
+const LOSS_PACKET_THRESHOLD: u32 = 129;
+
+/// An overtaken packet also counts as lost after this many round trips. This allows for the same
+/// reordering as TCP's RACK does at first (RFC 8985). Higher values delay retransmissions, and take
+/// bandwidth from other flows, which react to congestion earlier.
+const LOSS_TIME_THRESHOLD: f32 = 1.25;
+
 /// The timers of a [`TransportSettings`] that depend on the distance between the peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
@@ -163,6 +173,8 @@ impl TransportSettings {
             .max_idle_timeout(Some(
                 IdleTimeout::try_from(max_idle).expect("an idle timeout below 2^62 ms"),
             ))
+            .packet_threshold(LOSS_PACKET_THRESHOLD)
+            .time_threshold(LOSS_TIME_THRESHOLD)
             .stream_receive_window(window_varint(self.stream_window))
             .receive_window(window_varint(self.connection_window))
             .send_window(self.connection_window as u64)
@@ -212,4 +224,105 @@ impl TransportSettings {
 
 pub(crate) fn window_varint(bytes: usize) -> VarInt {
     VarInt::try_from(bytes as u64).unwrap_or(VarInt::MAX)
+}
+
+#[cfg(all(test, feature = "ca"))]
+mod tests {
+    use super::*;
+    use crate::virtual_link::{Link, run};
+
+    /// 40 Mbit/s between two regions.
+    const WAN: Link = Link {
+        round_trip: Duration::from_millis(80),
+        bytes_per_second: 5_000_000,
+        queue_max: Duration::from_millis(80),
+        lateness: Duration::ZERO,
+        loss_interval: None,
+    };
+
+    /// 4 Mbit/s, so that long transfers have few packets.
+    const NARROW: Link = Link {
+        bytes_per_second: 500_000,
+        ..WAN
+    };
+
+    fn config() -> Arc<TransportConfig> {
+        TransportSettings::default().build_quic_config(Side::Dialler)
+    }
+
+    /// Returns the same configuration with the thresholds that RFC 9002 recommends.
+    fn standard_config() -> Arc<TransportConfig> {
+        let mut config = Arc::into_inner(config()).unwrap();
+        config.packet_threshold(3).time_threshold(9.0 / 8.0);
+        Arc::new(config)
+    }
+
+    #[test]
+    fn late_packets_are_not_declared_lost() {
+        // This window cannot fill the link's queue, so every loss is spurious.
+        let settings = TransportSettings {
+            connection_window: 256 * KIB,
+            ..TransportSettings::default()
+        };
+        for lateness_ms in [3, 15] {
+            let link = Link {
+                lateness: Duration::from_millis(lateness_ms),
+                ..WAN
+            };
+            let config = settings.build_quic_config(Side::Dialler);
+            let [outcome] = run(link, Duration::from_secs(2), [config]);
+            assert_eq!(outcome.lost_packets, 0, "{lateness_ms} ms late");
+            assert!(outcome.delivered_bytes > 2_000_000, "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn a_transfer_fills_a_reordering_link() {
+        let link = Link {
+            lateness: Duration::from_millis(3),
+            ..WAN
+        };
+        let seconds = 4;
+        let [outcome] = run(link, Duration::from_secs(seconds), [config()]);
+        let capacity = seconds * u64::from(link.bytes_per_second);
+        assert!(outcome.delivered_bytes >= capacity * 8 / 10, "{outcome:?}");
+    }
+
+    #[test]
+    fn lossy_and_congested_links_carry_as_much_as_with_standard_thresholds() {
+        let lossy = Link {
+            loss_interval: Some(100),
+            ..WAN
+        };
+        let shallow_queue = Link {
+            queue_max: Duration::from_millis(10),
+            ..NARROW
+        };
+        for link in [lossy, shallow_queue, NARROW] {
+            let duration = Duration::from_secs(10);
+            let [ours] = run(link, duration, [config()]);
+            let [standard] = run(link, duration, [standard_config()]);
+            assert!(ours.lost_packets > 0, "{link:?}");
+            assert!(
+                ours.delivered_bytes >= standard.delivered_bytes * 95 / 100,
+                "{link:?}: {ours:?}, {standard:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_competing_transfer_gets_a_third_of_a_congested_link() {
+        let [ours, competitor] = run(
+            NARROW,
+            Duration::from_secs(30),
+            [config(), standard_config()],
+        );
+        let total = ours.delivered_bytes + competitor.delivered_bytes;
+        for outcome in [ours, competitor] {
+            assert!(
+                outcome.delivered_bytes >= total / 3,
+                "{ours:?}, {competitor:?}"
+            );
+        }
+    }
 }
