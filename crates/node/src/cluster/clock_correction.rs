@@ -1,18 +1,22 @@
 //! Corrects a wall clock that most other clocks contradict by five seconds or more.
 //!
-//! The vote counts the [`ClockSample`] of each peer, also while that peer is down, and the local
-//! clock. If the median is at least [`OUTLIER_SKEW_MS`] away, the local clock is an *outlier*, and
+//! The vote counts the local clock and the [`ClockSample`] of each peer, also while that peer is
+//! down. If the median is at least [`OUTLIER_SKEW_MS`] away, the local clock is an *outlier*, and
 //! the node uses the median instead. `clocks` has the rule for skew above 30 minutes.
 //!
 //! A suspension that stops the monotonic clock looks like a step of the wall clock, although the
-//! samples are then wrong and the wall clock is right. So a sample from before the last step is
-//! *stale*, and new samples must *confirm* the correction: at least half of the new samples and the
-//! local clock must contradict the local clock. Until the reachable peers have responded, the vote
-//! is *pending*, and requests wait. Without a confirmation, the node uses its own clock.
+//! samples are then wrong and the wall clock is right. So a step makes all samples *unconfirmed*,
+//! and the first new sample decides. If it matches the same peer's previous one, the monotonic
+//! clock has not stopped, which confirms all samples. Otherwise they are discarded.
+//!
+//! While expected replies can change the result, the vote is *pending*, and new requests wait. If
+//! no reply confirms the samples, the node uses its own clock.
+
+use std::collections::BTreeSet;
 
 use quorate_ring::NodeId;
 
-use crate::cluster::clock_sample::ClockSample;
+use crate::cluster::clock_sample::{ClockSample, STEP_MS};
 use crate::cluster::clocks::{clock_at_time_zero, medians};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -22,30 +26,22 @@ pub(crate) const OUTLIER_SKEW_MS: u64 = 5_000;
 /// The skew below which a clock stops being an outlier. Without this hysteresis, jitter would move
 /// ownership back and forth.
 const RECOVERED_SKEW_MS: u64 = 4_000;
-/// The wall clock has stepped once it has moved this far relative to the monotonic clock. NTP slews
-/// both clocks equally, so only steps and suspensions move it.
-const STEP_MS: u64 = 1_000;
 
 /// The peers' clock samples, and the result of their vote on the local wall clock.
 #[derive(Debug, Default)]
 pub(crate) struct ClockCorrection {
     /// The local wall clock at `Time(0)`, in milliseconds since the Unix epoch. 0 if unknown.
-    local_ms: i64,
-    /// `local_ms` as of the last step, or else of the first reading.
-    local_at_step_ms: i64,
+    origin_ms: i64,
+    /// `origin_ms` as of the last step, or else of the first reading.
+    origin_at_step_ms: i64,
     /// When the driver reported the last step.
     stepped_at: Time,
-    samples: SmallMap<NodeId, PeerSample>,
-    is_outlier: bool,
+    samples: SmallMap<NodeId, ClockSample>,
+    /// Whether no sample has been taken since the last step.
+    is_unconfirmed: bool,
+    /// How far the median is ahead of the local clock. `None` unless that clock is an outlier.
+    median_offset_ms: Option<i64>,
     is_pending: bool,
-    offset_ms: i64,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct PeerSample {
-    sample: ClockSample,
-    /// Whether the sample was requested before the last step.
-    is_stale: bool,
 }
 
 impl ClockCorrection {
@@ -55,31 +51,36 @@ impl ClockCorrection {
         if clock_ms == 0 {
             return false;
         }
-        self.local_ms = clock_at_time_zero(now, clock_ms);
-        if self.local_at_step_ms == 0 {
-            self.local_at_step_ms = self.local_ms;
+        self.origin_ms = clock_at_time_zero(now, clock_ms);
+        if self.origin_at_step_ms == 0 {
+            self.origin_at_step_ms = self.origin_ms;
         }
-        if self.local_ms.abs_diff(self.local_at_step_ms) < STEP_MS {
+        if self.origin_ms.abs_diff(self.origin_at_step_ms) < STEP_MS {
             return false;
         }
-        self.local_at_step_ms = self.local_ms;
+        self.origin_at_step_ms = self.origin_ms;
         self.stepped_at = now;
-        for (_, peer) in self.samples.iter_mut() {
-            peer.is_stale = true;
-        }
+        self.is_unconfirmed = true;
         true
     }
 
-    /// Records a peer's reply to the request of `requested_at`. A late reply does not replace a
-    /// more precise sample, so that a pause or an overload does not shift the corrected time.
+    /// Records a peer's reply to the request of `requested_at`.
     pub(crate) fn record_peer(&mut self, from: NodeId, requested_at: Time, sample: ClockSample) {
-        let is_stale = requested_at < self.stepped_at;
-        let keeps_previous = self.samples.get(&from).is_some_and(|previous| {
-            !previous.is_stale && (is_stale || previous.sample.is_within(sample))
-        });
-        if !keeps_previous {
-            self.samples.insert(from, PeerSample { sample, is_stale });
+        if requested_at < self.stepped_at {
+            return;
         }
+        let refined = self.samples.get(&from).and_then(|it| it.refine(sample));
+        if std::mem::take(&mut self.is_unconfirmed) && refined.is_none() {
+            self.samples.clear();
+        }
+        self.samples.insert(from, refined.unwrap_or(sample));
+    }
+
+    /// Whether the time in a peer's report suggests that its clock has stepped since its sample.
+    pub(crate) fn is_sample_outdated(&self, from: NodeId, now: Time, clock_ms: u64) -> bool {
+        let reported = ClockSample::new(clock_ms, now, now);
+        let sample = self.samples.get(&from);
+        !self.is_unconfirmed && sample.is_some_and(|sample| sample.refine(reported).is_none())
     }
 
     /// Discards the sample of a node that has left all layouts.
@@ -92,62 +93,65 @@ impl ClockCorrection {
         self.stepped_at
     }
 
-    /// Whether there is a sample of this peer from after the last step.
-    pub(crate) fn has_current_sample(&self, node: NodeId) -> bool {
-        self.samples.get(&node).is_some_and(|peer| !peer.is_stale)
+    pub(crate) fn has_confirmed_sample(&self, node: NodeId) -> bool {
+        !self.is_unconfirmed && self.samples.contains_key(&node)
     }
 
-    /// Repeats the vote. `awaited` lists the peers that lack a current sample, and should provide
+    /// Repeats the vote. `awaited` has the peers that lack a confirmed sample, and should provide
     /// one soon.
-    pub(crate) fn vote(&mut self, awaited: &[NodeId]) {
-        if self.local_ms == 0 {
+    pub(crate) fn vote(&mut self, awaited: &BTreeSet<NodeId>) {
+        if self.origin_ms == 0 {
             return;
         }
-        let threshold_ms = if self.is_outlier {
+        let offsets: Vec<i64> = self
+            .samples
+            .values()
+            .map(|sample| sample.offset_ms(self.origin_ms))
+            .collect();
+        self.median_offset_ms = self.outlier_offset_ms(offsets.clone());
+        let missing = awaited
+            .iter()
+            .filter(|node| !self.samples.contains_key(node))
+            .count();
+        let awaits_confirmation = self.is_unconfirmed && self.is_outlier() && !awaited.is_empty();
+        self.is_pending = awaits_confirmation || self.may_change_result(&offsets, missing);
+    }
+
+    /// Returns the median of the peers' offsets, if it makes the local clock an outlier.
+    fn outlier_offset_ms(&self, offsets_ms: Vec<i64>) -> Option<i64> {
+        let threshold_ms = if self.is_outlier() {
             RECOVERED_SKEW_MS
         } else {
             OUTLIER_SKEW_MS
         };
-        let is_skewed = |offset_ms: i64| offset_ms.unsigned_abs() >= threshold_ms;
-        let offsets = self.offsets_ms(|_, _| true);
-        let furthest_ms = offsets.iter().copied().max_by_key(|ms| ms.unsigned_abs());
-        let [median_ms, _] = medians(offsets);
-        self.is_outlier = is_skewed(median_ms);
-
-        // The correction is confirmed if it holds even if all awaited peers agree with this clock.
-        let mut current = self.offsets_ms(|_, peer| !peer.is_stale);
-        current.extend(awaited.iter().map(|_| 0));
-        let [_, far_ms] = medians(current);
-        let is_confirmed =
-            self.is_outlier && is_skewed(far_ms) && far_ms.signum() == median_ms.signum();
-
-        // The clock may be an outlier if it is one when all awaited peers join the furthest peer.
-        // Before the first sample, any skew is possible.
-        let mut worst_case = self.offsets_ms(|node, _| !awaited.contains(&node));
-        worst_case.extend(awaited.iter().map(|_| furthest_ms.unwrap_or(i64::MAX)));
-        let [worst_median_ms, _] = medians(worst_case);
-        self.is_pending = !awaited.is_empty() && !is_confirmed && is_skewed(worst_median_ms);
-
-        let is_corrected = is_confirmed || (self.is_outlier && self.is_pending);
-        self.offset_ms = if is_corrected { median_ms } else { 0 };
+        let [nearer_ms, _] = medians(offsets_ms);
+        (nearer_ms.unsigned_abs() >= threshold_ms).then_some(nearer_ms)
     }
 
-    /// Returns the offsets of the selected peers' clocks from the local one.
-    fn offsets_ms(&self, is_selected: impl Fn(NodeId, &PeerSample) -> bool) -> Vec<i64> {
-        self.samples
-            .iter()
-            .filter(|(node, peer)| is_selected(**node, peer))
-            .map(|(_, peer)| peer.sample.offset_ms(self.local_ms))
-            .collect()
+    /// Whether `missing` further samples can decide whether the local clock is an outlier.
+    fn may_change_result(&self, offsets_ms: &[i64], missing: usize) -> bool {
+        let is_outlier_with = |assumed_ms: i64| {
+            let mut all = offsets_ms.to_vec();
+            all.resize(offsets_ms.len() + missing, assumed_ms);
+            self.outlier_offset_ms(all).is_some()
+        };
+        missing > 0
+            && !is_outlier_with(0)
+            && (is_outlier_with(i64::MIN) || is_outlier_with(i64::MAX))
     }
 
     /// Whether a majority of all clocks, counting this node's own, differ from the local clock in
-    /// the same direction.
+    /// the same direction. The samples may be unconfirmed.
     pub(crate) fn is_outlier(&self) -> bool {
-        self.is_outlier
+        self.median_offset_ms.is_some()
     }
 
-    /// Whether awaited samples will decide which time is right. No request may start meanwhile.
+    /// Whether confirmed samples make the local clock an outlier.
+    pub(crate) fn is_corrected(&self) -> bool {
+        self.is_outlier() && !self.is_unconfirmed
+    }
+
+    /// Whether expected replies will decide which time is right. No request may start meanwhile.
     pub(crate) fn is_pending(&self) -> bool {
         self.is_pending
     }
@@ -155,6 +159,9 @@ impl ClockCorrection {
     /// The milliseconds to add to the local wall clock. While the vote is pending, this continues
     /// the time from before the step, for the requests that were already in flight.
     pub(crate) fn offset_ms(&self) -> i64 {
-        self.offset_ms
+        if self.is_unconfirmed && !self.is_pending {
+            return 0;
+        }
+        self.median_offset_ms.unwrap_or(0)
     }
 }

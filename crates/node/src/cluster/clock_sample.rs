@@ -6,13 +6,17 @@
 use crate::cluster::clocks::clock_at_time_zero;
 use crate::time::Time;
 
+/// A wall clock has stepped once it has moved this far relative to the monotonic clock. NTP slews
+/// both clocks equally, so only steps and suspensions move it that far.
+pub(crate) const STEP_MS: u64 = 1_000;
+
 /// One reading of a peer's clock. It advances with the local monotonic clock, so it reveals a later
 /// step of the local wall clock without another message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockSample {
     /// The lower bound of the peer's clock at `Time(0)`, in milliseconds since the Unix epoch.
     earliest_ms: i64,
-    /// The upper bound, which exceeds the lower one by the round-trip time.
+    /// The upper bound, which exceeds the lower one by at most the round-trip time.
     latest_ms: i64,
 }
 
@@ -31,9 +35,17 @@ impl ClockSample {
         local_ms.clamp(self.earliest_ms, self.latest_ms) - local_ms
     }
 
-    /// Whether this sample is more precise than `newer`, and consistent with it.
-    pub(crate) fn is_within(self, newer: ClockSample) -> bool {
-        newer.earliest_ms <= self.earliest_ms && self.latest_ms <= newer.latest_ms
+    /// Narrows a newer sample to the part that is nearest to this one, so that a delayed reply does
+    /// not shift the estimate. Returns `None` if a step lies between the two samples.
+    pub(crate) fn refine(self, newer: ClockSample) -> Option<ClockSample> {
+        let gap_ms = i64::max(
+            newer.earliest_ms - self.latest_ms,
+            self.earliest_ms - newer.latest_ms,
+        );
+        (gap_ms < STEP_MS as i64).then(|| ClockSample {
+            earliest_ms: self.earliest_ms.clamp(newer.earliest_ms, newer.latest_ms),
+            latest_ms: self.latest_ms.clamp(newer.earliest_ms, newer.latest_ms),
+        })
     }
 }
 

@@ -5,7 +5,6 @@
 //! uses the median time, and avoids owning linearizable vnodes (rule L13).
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use quorate_protocol::{CommitReport, Rejection, format_seconds};
 use quorate_ring::NodeId;
@@ -15,12 +14,9 @@ use crate::cluster::clock_correction::OUTLIER_SKEW_MS;
 use crate::cluster::clock_sample::ClockSample;
 use crate::cluster::clocks::{ClockSkewMonitor, ClockState};
 use crate::context::NodeContext;
+use crate::context::pending_requests::RESPONSE_TIMEOUT;
 use crate::logging::{log_debug, log_warn};
 use crate::time::Time;
-
-/// How long a pending vote waits for a peer's clock sample. The next vote ends the wait, and there
-/// is one at least every second.
-const SAMPLE_WAIT: Duration = Duration::from_millis(500);
 
 impl NodeContext {
     /// Returns whether this node's wall clock is synchronized with its peers.
@@ -73,6 +69,7 @@ impl NodeContext {
         self.compare_clocks();
         if has_stepped && !self.has_large_skew() {
             self.report_commits(self.up_peers());
+            self.update_clock_correction();
         }
     }
 
@@ -94,35 +91,41 @@ impl NodeContext {
     }
 
     fn update_clock_correction(&mut self) {
-        let was_outlier = self.is_clock_outlier();
         let awaited = self.awaited_clock_samples();
         self.clock_correction.vote(&awaited);
         self.update_wall_clock();
-        if self.is_clock_outlier() && !was_outlier {
+        let is_corrected = self.clock_correction.is_corrected();
+        if self.awaits_clock_samples() || is_corrected == self.has_logged_clock_correction {
+            return;
+        }
+        self.has_logged_clock_correction = is_corrected;
+        if is_corrected {
             log_warn!(
                 self,
                 "clock differs from most peers; using their median time",
                 skew_seconds_min = OUTLIER_SKEW_MS / 1_000
             );
-        } else if was_outlier && !self.is_clock_outlier() {
+        } else {
             log_debug!(self, "clock agrees with peers again");
         }
     }
 
-    /// Returns the peers that have not provided a clock sample since the last step or the start,
-    /// and should do so soon. An isolated node awaits none.
-    fn awaited_clock_samples(&self) -> Vec<NodeId> {
-        let mut awaited = Vec::new();
+    /// Returns the peers that lack a confirmed clock sample, and should provide one soon. A step and a
+    /// new connection each send a report at once. An isolated node awaits no peer.
+    fn awaited_clock_samples(&self) -> BTreeSet<NodeId> {
+        let mut awaited = BTreeSet::new();
         if !self.peers.values().any(|peer| peer.up) {
             return awaited;
         }
         for (node, peer) in self.peers.iter() {
-            let requested_at = peer.up_since.max(self.clock_correction.stepped_at());
-            let is_due = peer.up && self.now.since(requested_at) < SAMPLE_WAIT;
-            if (is_due || self.may_connect_soon(*node))
-                && !self.clock_correction.has_current_sample(*node)
-            {
-                awaited.push(*node);
+            let is_reply_expected = if peer.up {
+                let requested_at = peer.up_since.max(self.clock_correction.stepped_at());
+                !peer.is_report_due && self.now.since(requested_at) < RESPONSE_TIMEOUT
+            } else {
+                self.may_connect_soon(*node)
+            };
+            if is_reply_expected && !self.clock_correction.has_confirmed_sample(*node) {
+                awaited.insert(*node);
             }
         }
         awaited
@@ -176,7 +179,11 @@ impl NodeContext {
 
     /// Records the wall-clock time from a peer's commit report.
     pub(crate) fn record_peer_clock(&mut self, from: NodeId, report: &CommitReport) {
-        if self.peers.contains_key(&from) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            // Without this, the next sample of an idle peer could take minutes.
+            peer.is_report_due |=
+                self.clock_correction
+                    .is_sample_outdated(from, self.now, report.clock_ms);
             self.clocks.record_peer(from, self.now, report.clock_ms);
             self.clocks.record_peer_outvoted(from, report.is_outvoted);
             self.compare_clocks();

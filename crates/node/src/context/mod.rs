@@ -108,6 +108,7 @@ pub(crate) struct NodeContext {
     /// Tracks the skew between this node's wall clock and those of its peers.
     pub(crate) clocks: ClockSkewMonitor,
     clock_correction: ClockCorrection,
+    has_logged_clock_correction: bool,
     /// The persisted majority of nodes whose wall clocks disagree with this node's.
     stored_outvoted_by: BTreeSet<NodeId>,
     regions: RegionTracker,
@@ -261,6 +262,7 @@ impl NodeContext {
             host_stats: HostStats::default(),
             clocks: ClockSkewMonitor::default(),
             clock_correction: ClockCorrection::default(),
+            has_logged_clock_correction: false,
             stored_outvoted_by: BTreeSet::new(),
             regions: RegionTracker::default(),
             new_keyspaces: Vec::new(),

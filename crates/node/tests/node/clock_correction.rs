@@ -121,14 +121,40 @@ fn a_step_is_corrected_while_a_peer_is_down() {
 }
 
 #[test]
-fn a_peer_that_does_not_respond_delays_requests_only_briefly() {
+fn a_step_needs_only_one_reply_however_slow() {
     let mut c = synchronized(3, BucketKind::Lww);
     set_skew(&mut c, 0, 10 * MINUTE_MS);
-    let request = with_expiry(put(KEY, "v"), ExpirySpec::Ms(ms(HOUR)));
-    let caller = c.submit(0, request);
-    c.run_without(3 * SECOND / 2, |envelope| envelope.to == 2);
+    let caller = c.submit(0, with_expiry(put(KEY, "v"), ExpirySpec::Ms(ms(HOUR))));
+    c.run_without(3 * SECOND / 2, |envelope| envelope.from == 0);
+    assert!(c.response_to(caller).is_none());
+    c.settle_without(|envelope| envelope.to == 2);
     assert!(c.is_written(caller));
-    assert!(expiry_error_ms(&c, 0).abs() < 1_500);
+    assert_near(expiry_error_ms(&c, 0), 0);
+}
+
+/// n2's sample is from before the suspension, and must not side with n1's wrong clock.
+#[test]
+fn a_suspension_discards_the_sample_of_a_peer_that_is_down() {
+    let mut c = synchronized(3, BucketKind::Lww);
+    c.disconnect(2);
+    set_skew(&mut c, 0, 10 * MINUTE_MS);
+    set_skew(&mut c, 1, 9 * MINUTE_MS);
+    assert_near(stored_error_ms(&mut c, 0), 10 * MINUTE_MS);
+}
+
+/// Most peers are idle, and their clocks are corrected after n0's.
+#[test]
+fn the_samples_of_idle_peers_follow_their_steps() {
+    let mut c = Cluster::at_rest_in(&["here"; 24], no_maintenance());
+    c.create_with_kind(BucketKind::Lww);
+    c.advance_clocks(MS);
+    c.run_in_steps(2 * SECOND, SECOND / 2);
+    for at in 0..24 {
+        set_skew(&mut c, at, MINUTE_MS);
+        c.settle();
+    }
+    c.run_in_steps(SECOND, SECOND / 2);
+    assert_eq!(c.nodes[0].clock_correction_ms(), 0);
 }
 
 #[test]
@@ -144,6 +170,23 @@ fn a_node_that_boots_with_a_wrong_clock_waits_for_the_deciding_sample() {
     c.link(0, 2);
     assert!(c.wait_for(caller).is_written());
     assert_near(expiry_error_ms(&c, 0), 0);
+}
+
+/// n0 and n1 share a wrong clock, like two nodes of one machine.
+#[test]
+fn a_sibling_does_not_confirm_the_wrong_clock_of_a_node_that_boots() {
+    let mut c = synchronized(5, BucketKind::Lww);
+    c.close_links(0);
+    c.stop_and_start(0);
+    (0..2).for_each(|at| set_skew(&mut c, at, 10 * MINUTE_MS));
+    c.link(0, 1);
+    c.settle();
+    let caller = c.submit(0, get(KEY).with(single_replica()));
+    c.settle();
+    assert!(c.response_to(caller).is_none());
+    (2..5).for_each(|at| c.link(0, at));
+    c.wait_for(caller);
+    assert_near(c.nodes[0].clock_correction_ms(), -10 * MINUTE_MS);
 }
 
 /// All wall clocks advance while n0's monotonic clock stands still.
@@ -162,14 +205,17 @@ fn a_resumed_node_stores_no_time_from_before_its_suspension() {
 }
 
 #[test]
-fn a_late_reply_does_not_shift_the_corrected_time() {
-    for skew_ms in [MINUTE_MS, -MINUTE_MS] {
-        let mut c = synchronized(3, BucketKind::Lww);
-        set_skew(&mut c, 0, skew_ms);
-        c.settle();
-        let is_slow = |envelope: &Envelope| envelope.from == 0 || envelope.to == 0;
-        c.run_with_delay(8 * SECOND, 2 * SECOND, is_slow);
-        assert_near(stored_error_ms(&mut c, 0), 0);
+fn a_delay_in_either_direction_does_not_shift_the_corrected_time() {
+    for skew_ms in [7_000, -7_000] {
+        for delays_requests in [false, true] {
+            let mut c = synchronized(3, BucketKind::Lww);
+            set_skew(&mut c, 0, skew_ms);
+            c.settle();
+            c.run_with_delay(8 * SECOND, 3 * SECOND, |envelope| {
+                (envelope.from == 0) == delays_requests
+            });
+            assert_near(c.nodes[0].clock_correction_ms(), -skew_ms);
+        }
     }
 }
 

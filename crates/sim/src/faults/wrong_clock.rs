@@ -32,6 +32,7 @@ impl WrongClockFault {
         let sign = [1, 1, -1, -1, 0][world.rng.random_range(0..5)];
         // Leave the fault log as it is, because no check may be relaxed.
         world.cluster.hosts[self.victim].jump_ms = sign * error_ms;
+        world.cluster.hosts[self.victim].stepped_at = Some(world.now);
         world.send_host_stats(self.victim);
         world.count("clock step");
     }

@@ -216,6 +216,9 @@ pub enum Mutant {
     /// After a suspension, a node keeps the time that its old clock samples imply, until new ones
     /// contradict it (against decision 13).
     TrustStaleSamples,
+    /// After a step, a node serves requests with its own clock until the next round of samples
+    /// (against decision 13).
+    SkipClockWait,
     /// A proposer serves forwarded requests during its backoff, so duelling proposers livelock.
     IgnoreDuelBackoff,
     /// Coordinators compute the majority of a write from the initial number of replicas (against
@@ -289,7 +292,7 @@ impl Mutant {
                 ..Profile::SHORT
             },
             Mutant::SkipUnreachableRegions => Profile::focused(TargetScenario::BucketUpdates),
-            Mutant::UseOwnClock | Mutant::TrustStaleSamples => {
+            Mutant::UseOwnClock | Mutant::TrustStaleSamples | Mutant::SkipClockWait => {
                 Profile::focused(TargetScenario::WrongClock)
             }
             Mutant::ForgetFeatureLevel => Profile::UPDATES,

@@ -55,6 +55,8 @@ pub(crate) struct Host {
     pub(crate) offset_ms: i64,
     /// The additional clock error during a clock jump, in milliseconds.
     pub(crate) jump_ms: i64,
+    /// When the clock last stepped in the profile `wrong-clock`.
+    pub(crate) stepped_at: Option<u64>,
     /// How long suspensions have stopped the monotonic clock, in microseconds.
     pub(super) suspended_us: u64,
     /// The random seed for all starts of this node. Only the mutant `ReuseCounter` uses it.
@@ -86,6 +88,7 @@ impl Host {
             reads_fail: 0.0,
             offset_ms: rng.random_range(-offset_ms_max..=offset_ms_max),
             jump_ms: 0,
+            stepped_at: None,
             suspended_us: 0,
             seed,
             loss: None,

@@ -636,6 +636,12 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
         (Mutant::HideOwnerSkew | Mutant::UseOwnClock, MaintenanceReply::Known { clock_ms, .. }) => {
             *clock_ms = world.clock_ms(to);
         }
+        (Mutant::SkipClockWait, MaintenanceReply::Known { clock_ms, .. }) => {
+            let stepped_at = world.cluster.hosts[to].stepped_at;
+            if stepped_at.is_some_and(|at| world.now - at < 500_000) {
+                *clock_ms = world.clock_ms(to);
+            }
+        }
         (Mutant::ForgetCommits, MaintenanceReply::Known { commit, .. }) => *commit = 0,
         (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {
             tombstones.clear();

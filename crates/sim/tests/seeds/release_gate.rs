@@ -102,6 +102,7 @@ test_mutants! {
     HideOwnerSkew
     UseOwnClock
     TrustStaleSamples
+    SkipClockWait
     IgnoreDuelBackoff
     CountInitialReplicas
     DescribeInitialSet
