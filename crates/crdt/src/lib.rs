@@ -190,12 +190,23 @@ pub fn operation_ids(payload: &[u8]) -> usize {
     detect_format(payload).operation_ids(payload)
 }
 
-/// The size of the counter totals among these items, as it counts toward [`TOTALS_BYTES_MAX`].
+/// The size of the counter totals among these items, as it counts toward [`TOTALS_BYTES_MAX`]. It
+/// includes deferred removals, but not the [ids of duplicates](datatypes::duplicate_bytes).
 #[must_use]
 pub fn totals_bytes(items: &[Sibling]) -> usize {
     items
         .iter()
-        .filter(|item| detect_format(&item.payload).is_total(&item.payload))
+        .filter(|item| detect_format(&item.payload).counts_toward_totals(&item.payload))
+        .map(base::totals::metadata_bytes)
+        .sum()
+}
+
+/// The size of the id chunks among these items, which bounds [`datatypes::duplicate_bytes`].
+#[must_use]
+pub fn id_bytes(items: &[Sibling]) -> usize {
+    items
+        .iter()
+        .filter(|item| operation_ids(&item.payload) > 0)
         .map(base::totals::metadata_bytes)
         .sum()
 }

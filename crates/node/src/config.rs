@@ -181,6 +181,10 @@ pub struct Limits {
     pub snapshot_items_min: usize,
     /// See [`quorate_crdt::Limits::chunk_ids_max`].
     pub chunk_ids_max: usize,
+    /// See [`quorate_crdt::Limits::totals_bytes_max`]. Only tests lower it.
+    pub totals_bytes_max: usize,
+    /// See [`quorate_crdt::Limits::id_bytes_max`]. Only tests lower it.
+    pub id_bytes_max: usize,
     /// The memory for decoded large records and their indexes, in bytes. 0 disables the cache.
     pub record_cache_bytes: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
@@ -258,6 +262,8 @@ impl Default for Limits {
             header_value_bytes_min: 256,
             snapshot_items_min: SNAPSHOT_ITEMS_MIN,
             chunk_ids_max: quorate_crdt::Limits::default().chunk_ids_max,
+            totals_bytes_max: quorate_crdt::TOTALS_BYTES_MAX,
+            id_bytes_max: quorate_crdt::Limits::default().id_bytes_max,
             record_cache_bytes: 64 * 1024 * 1024,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_SKEW_MAX,

@@ -17,8 +17,8 @@ pub(crate) trait Format {
         0
     }
 
-    /// Whether a payload is a [counter total](crate::base::totals).
-    fn is_total(&self, _payload: &[u8]) -> bool {
+    /// Whether a payload is always charged to the budget of [counter totals](crate::base::totals).
+    fn counts_toward_totals(&self, _payload: &[u8]) -> bool {
         false
     }
 

@@ -153,10 +153,10 @@ pub struct Limits {
     pub items_max: usize,
     /// Maximum size of a collection's visible items and their field paths, in bytes.
     pub bytes_max: usize,
-    /// Maximum size of a key's per-actor counter totals and their resets, in bytes. Above it,
-    /// increments are rejected.
+    /// Maximum size of a key's per-actor counter totals, their resets, and the ids of the
+    /// duplicated operations that they include, in bytes. Above it, increments are rejected.
     pub totals_bytes_max: usize,
-    /// Maximum size of a key's unexpired operation ids, in bytes. Above it, new ids are rejected.
+    /// Maximum size of a key's other unexpired ids, in bytes. Above it, new ids are rejected.
     pub id_bytes_max: usize,
     /// The number of operation ids that are stored together in one chunk, at least 1. With larger
     /// chunks, an increment replicates more bytes. With smaller chunks, it scans more items.
@@ -328,7 +328,7 @@ pub enum WriteError {
         /// The maximum size of the ids, in bytes.
         limit: usize,
     },
-    /// The per-actor totals exceed [`Limits::totals_bytes_max`].
+    /// The per-actor totals and the ids of duplicates exceed [`Limits::totals_bytes_max`].
     #[error("too much counter metadata: {size} bytes (limit {limit}); compact the key")]
     TooManyTotals {
         /// The size of the totals, in bytes.

@@ -7,7 +7,7 @@
 //! If a client retries an operation at another node, two actors may both count it. Each of them
 //! keeps an idempotency record of the operation, so that the value includes it only once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_causal::{Actor, DecodeError, Dot, Sibling};
 
@@ -159,28 +159,58 @@ impl<'a> Counter<'a> {
         agreed: bool,
         now_ms: u64,
     ) -> Result<RetainedOperations, DecodeError> {
-        let mut duplicates = BTreeSet::new();
+        let mut duplicates = BTreeMap::new();
         for copies in self.duplicates()? {
             let is_visible = copies
                 .values()
                 .any(|(_, status)| *status == InclusionStatus::Included);
-            if is_visible || !agreed {
-                duplicates.extend(copies.into_keys());
-            }
+            let reason = match (is_visible, agreed) {
+                (true, _) => RetentionReason::Duplicate,
+                (false, false) => RetentionReason::RemovedDuplicate,
+                (false, true) => continue,
+            };
+            duplicates.extend(copies.into_keys().map(|dot| (dot, reason)));
         }
         Ok(RetainedOperations { now_ms, duplicates })
     }
 }
 
+/// Why a counter retains an operation id. This decides which [budget](super::limits) pays for it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RetentionReason {
+    /// The operation may still be retried, or another copy of it may still arrive.
+    Recent,
+    /// The operation was counted more than once, and the value includes one of its copies.
+    Duplicate,
+    /// All copies of a duplicated operation were removed, but other replicas may not know that.
+    RemovedDuplicate,
+}
+
 /// The operations whose ids a counter must retain. See [`Counter::retained_operations`].
 pub(crate) struct RetainedOperations {
     now_ms: u64,
-    duplicates: BTreeSet<Dot>,
+    duplicates: BTreeMap<Dot, RetentionReason>,
 }
 
 impl RetainedOperations {
     pub(crate) fn contains(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
+        entry.until_ms > self.now_ms || self.reason(actor, entry).is_some()
+    }
+
+    /// Returns why the id must be retained, or `None` if it may be dropped.
+    pub(crate) fn reason(
+        &self,
+        actor: Actor,
+        entry: &IdempotencyRecord,
+    ) -> Option<RetentionReason> {
         let counter = entry.at;
-        entry.until_ms > self.now_ms || self.duplicates.contains(&Dot { actor, counter })
+        match self.duplicates.get(&Dot { actor, counter }) {
+            Some(reason) => Some(*reason),
+            None => (entry.until_ms > self.now_ms).then_some(RetentionReason::Recent),
+        }
+    }
+
+    pub(crate) fn has_duplicates(&self) -> bool {
+        !self.duplicates.is_empty()
     }
 }

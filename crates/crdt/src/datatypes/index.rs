@@ -15,7 +15,7 @@ use crate::base::write::{Action, Change, Limits, NextDot, OperationBatch, Write,
 use crate::datatypes::apply::apply;
 use crate::datatypes::change::updated_prefixes;
 use crate::datatypes::item::{ItemPayload, parse};
-use crate::datatypes::limits::{Entry, VisibleSize};
+use crate::datatypes::limits::{DuplicateBytes, Entry, VisibleSize};
 use crate::datatypes::view::View;
 use crate::datatypes::visible::items;
 
@@ -60,6 +60,9 @@ pub(super) struct DataTypeIndex {
     kind: Kind,
     items: ItemIndex<Class>,
     usage: Usage,
+    /// The size of the duplicates' ids, for the field path of each counter that has some. `None`
+    /// until a budget check depends on it, which happens only in records of several megabytes.
+    duplicates: Option<BTreeMap<Bytes, DuplicateBytes>>,
 }
 
 impl CollectionIndex for DataTypeIndex {
@@ -70,7 +73,8 @@ impl CollectionIndex for DataTypeIndex {
         for sibling in &diff.old {
             self.usage.subtract(sibling);
         }
-        self.items.update(record, diff)
+        self.items.update(record, diff)?;
+        self.update_duplicates(record, diff)
     }
 
     fn change(
@@ -87,9 +91,10 @@ impl CollectionIndex for DataTypeIndex {
         let is_retry = operations
             .id
             .is_some_and(|id| self.usage.ids.contains(&id.key));
-        let exceeds_budget = self.usage.totals_bytes > inputs.limits.totals_bytes_max
-            || (operations.id.is_some() && self.usage.id_bytes > inputs.limits.id_bytes_max);
-        if !inputs.read.is_empty() || is_retry || (exceeds_budget && write.increments_counter()) {
+        if !inputs.read.is_empty() || is_retry {
+            return None;
+        }
+        if write.increments_counter() && !self.fits_budgets(record, operations, inputs.limits)? {
             return None;
         }
         let own = &self.project(record, &updated_prefixes(self.kind, operations)?);
@@ -113,7 +118,11 @@ impl CollectionIndex for DataTypeIndex {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.items.memory_bytes() + self.usage.memory_bytes()
+        let duplicates = self.duplicates.iter().flatten();
+        let duplicate_bytes: usize = duplicates
+            .map(|(place, _)| place.len() + 2 * size_of::<(Bytes, DuplicateBytes)>())
+            .sum();
+        self.items.memory_bytes() + self.usage.memory_bytes() + duplicate_bytes
     }
 }
 
@@ -127,7 +136,60 @@ impl DataTypeIndex {
             kind,
             items: ItemIndex::build(record)?,
             usage,
+            duplicates: None,
         })
+    }
+
+    /// Whether the totals and the operation ids are within their budgets. `None` if an id chunk is
+    /// corrupt.
+    fn fits_budgets(
+        &mut self,
+        record: &Record,
+        operations: &OperationBatch,
+        limits: Limits,
+    ) -> Option<bool> {
+        let mut totals_bytes = self.usage.totals_bytes;
+        let mut id_bytes = self.usage.id_bytes;
+        if totals_bytes + id_bytes > limits.totals_bytes_max || id_bytes > limits.id_bytes_max {
+            if self.duplicates.is_none() {
+                let view = View::decode(record).ok()?;
+                self.duplicates = Some(measure_duplicates(&view, |_| true)?);
+            }
+            for duplicates in self.duplicates.iter().flat_map(BTreeMap::values) {
+                totals_bytes += duplicates.charged;
+                id_bytes -= duplicates.stored;
+            }
+        }
+        let ids_fit = operations.id.is_none() || id_bytes <= limits.id_bytes_max;
+        Some(ids_fit && totals_bytes <= limits.totals_bytes_max)
+    }
+
+    /// Measures the duplicates of the counters that a merge has changed, if they are tracked.
+    fn update_duplicates(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
+        let Some(mut duplicates) = self.duplicates.take() else {
+            return Some(());
+        };
+        let mut changed = BTreeSet::new();
+        for sibling in diff.delta.live().iter().chain(&diff.old) {
+            let Ok(item) = parse(&sibling.payload) else {
+                continue;
+            };
+            match item.content {
+                // A removal may affect any counter, so the next check measures all of them again.
+                ItemPayload::Deferred(_) => return Some(()),
+                ItemPayload::Total(_) | ItemPayload::Idempotency(_) => {
+                    changed.insert(Bytes::copy_from_slice(item.place));
+                    duplicates.remove(item.place);
+                }
+                _ => {}
+            }
+        }
+        let prefixes: Vec<Bytes> = changed.iter().cloned().collect();
+        let projected = self.project(record, &prefixes);
+        let view = View::decode(&projected).ok()?;
+        duplicates.extend(measure_duplicates(&view, |place| changed.contains(place))?);
+        self.duplicates = Some(duplicates);
+        Some(())
     }
 
     fn project(&self, record: &Record, prefixes: &[Bytes]) -> Record {
@@ -152,6 +214,8 @@ impl DataTypeIndex {
         Some(Limits {
             items_max: size.items + limits.items_max.saturating_sub(used.items),
             bytes_max: size.bytes + limits.bytes_max.saturating_sub(used.bytes),
+            // The ids are known to fit. In the subset, some of them may not look like duplicates.
+            id_bytes_max: usize::MAX,
             ..limits
         })
     }
@@ -187,6 +251,21 @@ impl DataTypeIndex {
             Class::Data(name) => !gets_first_ttl(name) && visible.contains(&name),
         })
     }
+}
+
+/// Returns the size of the duplicates' ids, for each selected counter that has some.
+fn measure_duplicates(
+    view: &View<'_>,
+    is_selected: impl Fn(&[u8]) -> bool,
+) -> Option<BTreeMap<Bytes, DuplicateBytes>> {
+    let mut duplicates = BTreeMap::new();
+    for (place, counter) in view.counters.iter().filter(|(place, _)| is_selected(place)) {
+        let size = DuplicateBytes::measure([counter]).ok()?;
+        if size.stored > 0 {
+            duplicates.insert(Bytes::copy_from_slice(place), size);
+        }
+    }
+    Some(duplicates)
 }
 
 /// The record's budget usage and operation ids.

@@ -188,9 +188,9 @@ pub(crate) fn is_client_visible(payload: &[u8]) -> bool {
     matches!(split(payload), Ok((_, ELEMENT | FLAG | TEXT | TOTAL, _)))
 }
 
-/// Whether a payload is a counter total.
-pub(crate) fn is_total(payload: &[u8]) -> bool {
-    matches!(split(payload), Ok((_, TOTAL, _)))
+/// Whether a payload is a counter total or a deferred removal, which share a budget.
+pub(crate) fn counts_toward_totals(payload: &[u8]) -> bool {
+    matches!(split(payload), Ok((_, TOTAL | DEFERRED, _)))
 }
 
 /// Decodes a field path, outermost field first.

@@ -1,13 +1,16 @@
 //! The three size budgets of a counter, set or map: the visible value, counter totals, and
 //! operation ids. Only client writes that add data are checked.
+//!
+//! The ids of duplicated operations do not expire. Like totals, they stay until their counter is
+//! removed, so they are charged to the totals' budget until then, and to no budget afterwards.
 
 use std::collections::BTreeMap;
 
-use quorate_causal::{DecodeError, DotSet, Sibling};
+use quorate_causal::{DecodeError, DotSet, Record, Sibling};
 
 use crate::base::totals::metadata_bytes;
 use crate::base::write::{Limits, WriteError};
-use crate::datatypes::counter::Counter;
+use crate::datatypes::counter::{Counter, RetentionReason};
 use crate::datatypes::item::{Item, ItemPayload, parse};
 use crate::datatypes::view::View;
 
@@ -151,9 +154,10 @@ pub(super) fn check_visible_size(
     Ok(())
 }
 
-/// Rejects increments once the counter totals and deferred removals exceed their size budget.
+/// Rejects increments once the counter totals, the deferred removals and the ids of duplicates
+/// exceed their size budget.
 pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteError> {
-    let size = view
+    let mut size: usize = view
         .items
         .iter()
         .filter(|(_, item)| {
@@ -164,35 +168,103 @@ pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteErr
         })
         .map(|(item, _)| metadata_bytes(item))
         .sum();
+    // Finding the duplicates takes a pass over all ids, so skip it if all ids would fit.
+    if size + chunk_bytes(view) > limit {
+        size += DuplicateBytes::measure(view.counters.values())?.charged;
+    }
     if size > limit {
         return Err(WriteError::TooManyTotals { size, limit });
     }
     Ok(())
 }
 
+/// Returns the size of all id chunks.
+fn chunk_bytes(view: &View<'_>) -> usize {
+    view.counters
+        .values()
+        .flat_map(|counter| &counter.chunks)
+        .map(|(item, _)| metadata_bytes(item))
+        .sum()
+}
+
+/// Returns the size that a budget is charged for `count` of the `all` ids in a chunk.
+fn charged_bytes(chunk: &Sibling, count: usize, all: usize) -> usize {
+    if count == 0 {
+        return 0;
+    }
+    let bytes = metadata_bytes(chunk);
+    (bytes * count / all).max(bytes / SPARSE_CHUNK_DIVISOR)
+}
+
+/// Returns the size that the ids of duplicated operations add to the totals' budget. This takes a
+/// pass over all ids of the record.
+///
+/// # Errors
+/// If the record is not a valid counter, set or map.
+pub fn duplicate_bytes(record: &Record) -> Result<usize, DecodeError> {
+    let view = View::decode(record)?;
+    Ok(DuplicateBytes::measure(view.counters.values())?.charged)
+}
+
+/// The size of the ids of duplicated operations.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct DuplicateBytes {
+    /// Their share of the id chunks, which does not count toward the ids' budget.
+    pub(super) stored: usize,
+    /// What they add to the totals' budget.
+    pub(super) charged: usize,
+}
+
+impl DuplicateBytes {
+    pub(super) fn measure<'a>(
+        counters: impl IntoIterator<Item = &'a Counter<'a>>,
+    ) -> Result<Self, DecodeError> {
+        let mut size = DuplicateBytes::default();
+        for counter in counters {
+            let retained = counter.retained_operations(false, 0)?;
+            if !retained.has_duplicates() {
+                continue;
+            }
+            for &(item, chunk) in &counter.chunks {
+                let records = chunk.records()?;
+                let mut visible = 0;
+                let mut removed = 0;
+                for record in &records {
+                    match retained.reason(item.range.dot.actor, record) {
+                        Some(RetentionReason::Duplicate) => visible += 1,
+                        Some(RetentionReason::RemovedDuplicate) => removed += 1,
+                        Some(RetentionReason::Recent) | None => {}
+                    }
+                }
+                size.stored += metadata_bytes(item) * (visible + removed) / records.len();
+                size.charged += charged_bytes(item, visible, records.len());
+            }
+        }
+        Ok(size)
+    }
+}
+
 /// Adds the oldest expired id chunks to `removed` if the operation ids exceed their size budget.
 /// Returns whether the remaining chunks fit.
 ///
 /// # Errors
-/// If the ids that must be retained exceed the budget on their own.
+/// If the recent ids exceed the budget on their own.
 pub(super) fn try_fit_operation_ids(
     view: &View<'_>,
     limit: usize,
     now_ms: u64,
     removed: &mut DotSet,
 ) -> Result<bool, WriteError> {
-    let mut size: usize = view
-        .counters
-        .values()
-        .flat_map(|counter| &counter.chunks)
-        .map(|(item, _)| metadata_bytes(item))
-        .sum();
+    let mut size = chunk_bytes(view);
+    if size > limit {
+        size -= DuplicateBytes::measure(view.counters.values())?.stored;
+    }
     if size <= limit {
         return Ok(true);
     }
     let census = IdCensus::scan(view.counters.values(), now_ms)?;
-    if census.retained_bytes > limit {
-        let size = census.retained_bytes;
+    if census.recent_bytes > limit {
+        let size = census.recent_bytes;
         return Err(WriteError::TooManyIds { size, limit });
     }
 
@@ -222,7 +294,7 @@ pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, Dec
 
 #[derive(Default)]
 struct IdCensus<'a> {
-    retained_bytes: usize,
+    recent_bytes: usize,
     /// The id chunks without any retained operation id, in the order in which they expired.
     expired: Vec<(u64, &'a Sibling)>,
 }
@@ -237,17 +309,19 @@ impl<'a> IdCensus<'a> {
             let retained = counter.retained_operations(false, now_ms)?;
             for &(item, chunk) in &counter.chunks {
                 let records = chunk.records()?;
-                let count = records
+                let reasons: Vec<RetentionReason> = records
                     .iter()
-                    .filter(|record| retained.contains(item.range.dot.actor, record))
-                    .count();
-                if count == 0 {
+                    .filter_map(|record| retained.reason(item.range.dot.actor, record))
+                    .collect();
+                if reasons.is_empty() {
                     let until_ms = records.iter().map(|record| record.until_ms).max();
                     census.expired.push((until_ms.unwrap_or(0), item));
                 } else {
-                    let bytes = metadata_bytes(item);
-                    let share = bytes * count / records.len();
-                    census.retained_bytes += share.max(bytes / SPARSE_CHUNK_DIVISOR);
+                    let recent = reasons
+                        .iter()
+                        .filter(|reason| **reason == RetentionReason::Recent)
+                        .count();
+                    census.recent_bytes += charged_bytes(item, recent, records.len());
                 }
             }
         }

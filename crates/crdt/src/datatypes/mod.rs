@@ -22,6 +22,7 @@ mod visible;
 use quorate_causal::{DecodeError, Dot, Record};
 
 pub(crate) use item::FORMAT;
+pub use limits::duplicate_bytes;
 pub use obsolete::obsolete;
 pub use visible::{context, value_of};
 
@@ -179,7 +180,7 @@ impl Format for ItemFormat {
         item::id_chunk(payload).map_or(0, |chunk| chunk.ids().len())
     }
 
-    fn is_total(&self, payload: &[u8]) -> bool {
-        item::is_total(payload)
+    fn counts_toward_totals(&self, payload: &[u8]) -> bool {
+        item::counts_toward_totals(payload)
     }
 }

@@ -185,7 +185,7 @@ impl Format for Redis {
         item::is_removal(payload)
     }
 
-    fn is_total(&self, payload: &[u8]) -> bool {
+    fn counts_toward_totals(&self, payload: &[u8]) -> bool {
         item::is_total(payload)
     }
 

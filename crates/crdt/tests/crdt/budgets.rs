@@ -3,7 +3,11 @@
 use std::ops::Range;
 
 use quorate_causal::Record;
-use quorate_crdt::{Kind, Operation, REMEMBERED_MS, SyncState, Value, WriteError, operation_ids};
+use quorate_crdt::datatypes::duplicate_bytes;
+use quorate_crdt::{
+    Kind, Operation, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, SyncState, Value, ValueKind,
+    WriteError, operation_ids, totals_bytes,
+};
 
 use crate::common::{Replica, START_MS, Write, add, at, named, plain};
 
@@ -164,6 +168,76 @@ fn retried_and_duplicated_ids_outlive_their_chunks() {
     assert_eq!(stored_ids(&local), 4);
     count(&mut local, 0..1, EXPIRED_MS);
     assert_eq!(first_field(&local), 201);
+}
+
+/// Counts 25 updates of two fields on both replicas, as after a brief partition.
+fn count_twice(replicas: &mut [Replica; 2], round: u64, now_ms: u64) -> Result<(), WriteError> {
+    let [first, second] = replicas;
+    let result = (25 * round..25 * (round + 1)).try_for_each(|id| {
+        let write = increments(0..2, id);
+        update(first, &write, now_ms)?;
+        let retry = Write {
+            retry: true,
+            ..write
+        };
+        update(second, &retry, now_ms).map(drop)
+    });
+    first.merge(&second.record);
+    second.merge(&first.record);
+    result
+}
+
+#[test]
+fn ids_of_duplicates_use_the_totals_budget_until_their_counter_is_removed() {
+    const ROUND_MS: u64 = 2 * RETRIED_OP_ID_RETENTION_MS;
+    let mut replicas = [1, 2].map(Replica::new);
+    for replica in &mut replicas {
+        replica.limits.id_bytes_max /= 1_000;
+        replica.limits.totals_bytes_max /= 1_000;
+    }
+    let mut round = 0;
+    let rejected = loop {
+        match count_twice(&mut replicas, round, START_MS + round * ROUND_MS) {
+            Ok(()) => round += 1,
+            Err(rejected) => break rejected,
+        }
+    };
+    let [local, mut remote] = replicas;
+    let size = totals_bytes(local.record.live()) + duplicate_bytes(&local.record).unwrap();
+    let limit = local.limits.totals_bytes_max;
+    assert_eq!(rejected, WriteError::TooManyTotals { size, limit });
+    assert_eq!(first_field(&local), i128::from(25 * round));
+
+    // The delete carries all ids, and later increments keep them, even in sync with all replicas.
+    let ids = stored_ids(&remote);
+    let now_ms = START_MS + (round + 1) * ROUND_MS;
+    let delete = update(&mut remote, &plain(Operation::Delete), now_ms).unwrap();
+    let sent = delete.live().iter().map(|s| operation_ids(&s.payload));
+    assert_eq!(sent.sum::<usize>(), ids);
+    assert_eq!(duplicate_bytes(&remote.record), Ok(0));
+    remote.sync_state = SyncState::All;
+    count(&mut remote, 1_000..1_100, now_ms);
+    assert_eq!(first_field(&remote), 100);
+    assert_eq!(stored_ids(&remote), ids + 100);
+
+    remote.merge(&ValueKind::Map.rules().pruning_delta(&remote.record, now_ms));
+    assert_eq!(stored_ids(&remote), 100);
+}
+
+#[test]
+fn ids_of_duplicates_do_not_make_a_replica_that_is_behind_drop_other_ids() {
+    let mut replicas = [1, 2].map(Replica::new);
+    for round in 0..3 {
+        count_twice(&mut replicas, round, START_MS).unwrap();
+    }
+    let [mut local, _] = replicas;
+    local.sync_state = SyncState::Behind;
+    local.limits.id_bytes_max = 4_000;
+    let ids = stored_ids(&local);
+    for id in 100..300 {
+        count(&mut local, id..id + 1, START_MS + id * REMEMBERED_MS);
+    }
+    assert_eq!(stored_ids(&local), ids + 200);
 }
 
 #[test]

@@ -249,9 +249,8 @@ impl ScrubPass {
                 continue;
             };
             let info = RecordIndexInfo::from_record(record);
-            cx.replica
-                .large_counters_mut()
-                .update(vnode, bucket, &key, info.totals_bytes());
+            let key_ref = KeyRef::new(vnode, bucket, &key);
+            cx.replica.track_counter_size(key_ref, &info, Some(record));
             let digest = info.digest();
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));

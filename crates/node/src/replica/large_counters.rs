@@ -6,26 +6,37 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use quorate_crdt::TOTALS_BYTES_MAX;
 use quorate_protocol::{BucketId, VnodeId};
-
-/// A key is reported once its counter totals have this many bytes. At this threshold, a map of
-/// 10,000 counters still has room for the actors that one more rolling restart adds.
-const TOTALS_BYTES_MIN: usize = TOTALS_BYTES_MAX / 4 * 3;
 
 const KEYS_PER_BUCKET_MAX: usize = 5;
 
 /// A per-bucket sample of the keys whose counter totals are near their size limit.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct LargeCounters {
+    /// A key is reported once it uses this many bytes of the totals' budget.
+    bytes_min: usize,
     /// The keys of each bucket, with their vnodes. No bucket's map is empty.
     buckets: BTreeMap<BucketId, BTreeMap<Vec<u8>, VnodeId>>,
 }
 
 impl LargeCounters {
-    /// Records the current size of a key's counter totals.
-    pub(crate) fn update(&mut self, vnode: VnodeId, bucket: BucketId, key: &[u8], bytes: usize) {
-        if bytes >= TOTALS_BYTES_MIN {
+    /// Reports keys from three quarters of the budget. At this threshold, a map of 10,000 counters
+    /// still has room for the actors that one more rolling restart adds.
+    pub(super) fn new(totals_bytes_max: usize) -> Self {
+        LargeCounters {
+            bytes_min: totals_bytes_max / 4 * 3,
+            buckets: BTreeMap::new(),
+        }
+    }
+
+    /// Whether a key is reported if it uses this many bytes of the totals' budget.
+    pub(super) fn is_large(&self, bytes: usize) -> bool {
+        bytes >= self.bytes_min
+    }
+
+    /// Records how many bytes of the totals' budget a key uses.
+    pub(super) fn update(&mut self, vnode: VnodeId, bucket: BucketId, key: &[u8], bytes: usize) {
+        if self.is_large(bytes) {
             let keys = self.buckets.entry(bucket).or_default();
             if keys.len() < KEYS_PER_BUCKET_MAX {
                 keys.insert(key.to_vec(), vnode);

@@ -151,7 +151,7 @@ impl<W> Replica<W> {
             corrupt_keys,
             corruption_found: VecDeque::new(),
             non_expiring: BTreeMap::new(),
-            large_counters: LargeCounters::default(),
+            large_counters: LargeCounters::new(limits.totals_bytes_max),
             trimmed: None,
             rollback,
             member_state: MemberState::default(),
@@ -241,11 +241,6 @@ impl<W> Replica<W> {
     /// The keys whose counter totals are near their size limit.
     pub(crate) fn large_counters(&self) -> &LargeCounters {
         &self.large_counters
-    }
-
-    /// Mutable access to [`Replica::large_counters`], for the scrub.
-    pub(crate) fn large_counters_mut(&mut self) -> &mut LargeCounters {
-        &mut self.large_counters
     }
 
     /// Removes everything about a vnode from memory, because this node no longer holds it.

@@ -1,8 +1,10 @@
-//! Counters gain totals with each restart: their size, session tokens, and the status note.
+//! Counters gain totals with each restart, and ids with each duplicate: their size, session tokens,
+//! and the status note.
 
 use std::ops::Range;
 
-use quorate_crdt::{Operation, Value, totals_bytes};
+use quorate_crdt::{Operation, Value, id_bytes, totals_bytes};
+use quorate_node::Limits;
 use quorate_protocol::{BucketKind, Request};
 
 use crate::harness::*;
@@ -192,4 +194,96 @@ fn status_reports_large_counters_until_they_are_deleted() {
         c.call_and_wait(0, removal);
         assert!(reported_keys(&mut c).is_empty());
     }
+}
+
+/// Sends updates of two fields to node 0 while it is cut off, and retries them at node 1. Then lets
+/// two days pass.
+fn count_twice(c: &mut Cluster, ids: Range<usize>) {
+    let update = [increments(0..2, 10)];
+    c.disconnect(0);
+    for id in ids.map(|id| id.to_string()) {
+        c.write(0, change_with_id(&update, &id, false).with(w(1)));
+        c.write(1, change_with_id(&update, &id, true));
+    }
+    c.reconnect(0);
+    c.run_for(2 * SECOND);
+    c.advance_clocks(48 * HOUR);
+    c.run_for(2 * SECOND);
+}
+
+/// A map with a thousandth of the production budgets.
+fn with_small_budgets(limits: Limits) -> Cluster {
+    let limits = Limits {
+        totals_bytes_max: limits.totals_bytes_max / 1_000,
+        id_bytes_max: limits.id_bytes_max / 1_000,
+        ..limits
+    };
+    Cluster::expiring_with(3, BucketKind::Map, limits)
+}
+
+fn update_with_id(id: &str) -> Request {
+    change_with_id(&[increments(0..2, 10)], id, false)
+}
+
+#[test]
+fn duplicates_are_reported_before_they_block_a_map_and_a_delete_helps_at_once() {
+    let mut c = with_small_budgets(with_gc());
+    let mut reported_rounds = 0;
+    let mut round = 0;
+    let rejection = loop {
+        c.quietly(|c| count_twice(c, 25 * round..25 * (round + 1)));
+        round += 1;
+        let is_reported = reported_keys(&mut c) == [KEY; 3];
+        let response = c.call(2, update_with_id(&format!("probe {round}")));
+        if !response.is_written() {
+            break response.rejection();
+        }
+        reported_rounds += usize::from(is_reported);
+    };
+    assert_contains(&rejection, "compact the key");
+    assert!(
+        (1..=round / 2).contains(&reported_rounds),
+        "{reported_rounds} of {round}"
+    );
+
+    // A rejected write finds the key after a restart.
+    c.reboot(2);
+    c.advance_clocks(MS);
+    c.settle();
+    assert_eq!(reported_keys(&mut c), [KEY; 2]);
+    let rejection = c.rejected(2, update_with_id("rejected"));
+    assert_contains(&rejection, "compact the key");
+    assert_eq!(reported_keys(&mut c), [KEY; 3]);
+
+    let duplicates = id_bytes(c.record(0, KEY).live());
+    c.change(0, delete(KEY).with(w(3)));
+    assert!(reported_keys(&mut c).is_empty());
+    for at in 0..3 {
+        c.change(at, update_with_id(&format!("new {at}")));
+        assert!(id_bytes(c.record(at, KEY).live()) > duplicates / 10 * 9);
+    }
+
+    // The ids are dropped once all primaries agree.
+    c.run_for(10 * SECOND);
+    assert!(id_bytes(c.record(0, KEY).live()) < duplicates / 5);
+}
+
+/// Each duplicate arrives as a delta, so no exchange or scrub rewrites the record.
+#[test]
+#[ignore = "slow"]
+fn duplicates_of_concurrent_retries_are_reported_before_the_limit() {
+    let mut c = with_small_budgets(no_maintenance());
+    let mut was_reported = false;
+    for id in 0..1_000 {
+        let request = update_with_id(&id.to_string());
+        let callers = [0, 1].map(|at| c.submit(at, request.clone()));
+        c.quietly(Cluster::settle);
+        if !c.is_written(callers[0]) {
+            assert_contains(&c.rejection(callers[0]), "compact the key");
+            assert!(was_reported);
+            return;
+        }
+        was_reported = reported_keys(&mut c) == [KEY; 3];
+    }
+    panic!("no increment was rejected");
 }

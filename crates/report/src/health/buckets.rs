@@ -91,8 +91,8 @@ pub(crate) fn large_counter_notes(status: &ClusterStatus) -> impl Iterator<Item 
             WarningCode::LargeCounters,
             format!(
                 "Bucket '{bucket}' has keys near the size limit for counter totals ({examples}). \
-                 Node restarts add totals, and increments fail at the limit. Compact the keys as \
-                 described in the maintenance guide."
+                 They grow with node restarts and duplicated increments, and increments fail at \
+                 the limit. Compact the keys as described in the maintenance guide."
             ),
         )
     })

@@ -156,3 +156,36 @@ fn the_index_serves_all_additions() {
         }
     }
 }
+
+#[test]
+fn the_index_serves_increments_until_duplicates_fill_the_totals_budget() {
+    let increment = |number: usize| {
+        let field = format!("f{}_counter", number % 3);
+        write_of(OperationBatch {
+            operations: vec![at(&[&field], Operation::Increment(1))],
+            id: OpId::parse(&number.to_string()).ok(),
+            ..OperationBatch::default()
+        })
+    };
+    let [mut local, mut remote] = [1, 2].map(|actor| IndexedReplica::new(ValueKind::Map, actor));
+    local.limits.id_bytes_max = 500;
+    local.limits.totals_bytes_max = 2_000;
+    let mut number = 0;
+    for _ in 0..2 {
+        let first = number;
+        let mut declined = local.declined;
+        while let Some(change) = local.compute(&increment(number)) {
+            assert!(number < 6 || local.declined == declined, "{number}");
+            declined = local.declined;
+            local.merge(&change.record);
+            local.merge(&remote.write(&increment(number)));
+            number += 1;
+            assert!(number < 200, "no increment was rejected");
+        }
+        assert!(number > first + 30, "{number}");
+        remote.merge(&local.write(&Write {
+            action: Action::Delete,
+            context: None,
+        }));
+    }
+}

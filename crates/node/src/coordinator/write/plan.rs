@@ -233,6 +233,8 @@ impl WritePlan {
             vnode,
             sync_state,
             chunk_ids_max: cx.config.limits.chunk_ids_max,
+            totals_bytes_max: cx.config.limits.totals_bytes_max,
+            id_bytes_max: cx.config.limits.id_bytes_max,
             keys: self.keys.into_iter().map(|key| key.plan).collect(),
             session: requirements.session.clone(),
             durable: requirements.durable,

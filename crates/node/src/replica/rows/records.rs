@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record, RecordDiff};
-use quorate_crdt::totals_bytes;
+use quorate_crdt::{id_bytes, totals_bytes};
 use quorate_protocol::{BucketId, Rejection};
 use quorate_ring::Partition;
 use quorate_storage::{
@@ -140,6 +140,8 @@ pub(crate) struct RecordIndexInfo {
     items: usize,
     /// The size of the record's counter totals, in bytes.
     totals_bytes: usize,
+    /// The size of the record's operation ids, in bytes.
+    id_bytes: usize,
 }
 
 impl RecordIndexInfo {
@@ -151,7 +153,8 @@ impl RecordIndexInfo {
     /// Like [`RecordIndexInfo::from_record`], if the digest is known.
     pub(crate) fn with_digest(record: &Record, digest: Digest) -> RecordIndexInfo {
         let expiries = expiry_index::distinct_expiry_times(record);
-        RecordIndexInfo::new(record, digest, expiries, totals_bytes(record.live()))
+        let live = record.live();
+        RecordIndexInfo::new(record, digest, expiries, totals_bytes(live), id_bytes(live))
     }
 
     /// Like [`RecordIndexInfo::from_record`] after a merge, without visiting all items. No value
@@ -169,7 +172,8 @@ impl RecordIndexInfo {
         };
         let totals_bytes =
             self.totals_bytes + totals_bytes(diff.delta.live()) - totals_bytes(&diff.old);
-        let updated = RecordIndexInfo::new(record, digest, expiries, totals_bytes);
+        let id_bytes = self.id_bytes + id_bytes(diff.delta.live()) - id_bytes(&diff.old);
+        let updated = RecordIndexInfo::new(record, digest, expiries, totals_bytes, id_bytes);
         debug_assert_eq!(updated, RecordIndexInfo::from_record(record));
         updated
     }
@@ -179,12 +183,14 @@ impl RecordIndexInfo {
         digest: Digest,
         expiries: Vec<u64>,
         totals_bytes: usize,
+        id_bytes: usize,
     ) -> RecordIndexInfo {
         let mut live = record.live().iter();
         RecordIndexInfo {
             digest: (!record.live().is_empty()).then_some(digest),
             items: item_count(record),
             totals_bytes,
+            id_bytes,
             needs_purge: record.needs_purge(),
             allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
             is_non_expiring: expiries.is_empty()
@@ -213,6 +219,10 @@ impl RecordIndexInfo {
 
     pub(crate) fn totals_bytes(&self) -> usize {
         self.totals_bytes
+    }
+
+    pub(crate) fn id_bytes(&self) -> usize {
+        self.id_bytes
     }
 
     pub(crate) fn needs_purge(&self) -> bool {

@@ -70,6 +70,8 @@ impl KeyMutation {
             value_bytes_max: write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
             tombstones_kept_ms: write.tombstones_kept_ms,
             chunk_ids_max: write.chunk_ids_max,
+            totals_bytes_max: write.totals_bytes_max,
+            id_bytes_max: write.id_bytes_max,
             ..Limits::default()
         };
         if self.allow_oversized {
@@ -245,13 +247,6 @@ impl<W> Replica<W> {
         let mut reply_bytes = 0;
         let mut change_bytes = 0;
         for (key, LoadedRecord { record, large }) in write.keys.iter().zip(&mut *records) {
-            // Track the key here, because a key at the size limit rejects increments, so no stored
-            // write would report it.
-            if let Some(large) = &large {
-                let bytes = large.info.totals_bytes();
-                self.large_counters
-                    .update(write.vnode, key.bucket, &key.key, bytes);
-            }
             let index = large.as_mut().map(|large| &mut large.index);
             let change =
                 self.change(write, key, record, index, role)
@@ -267,6 +262,13 @@ impl<W> Replica<W> {
                         }
                         Ok((change, last_dot))
                     });
+            // Track the key here, because a key at the size limit rejects increments, so no stored
+            // write would report it.
+            if let Some(large) = &large {
+                let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
+                let rejected = change.is_err().then_some(&**record);
+                self.track_counter_size(key_ref, &large.info, rejected);
+            }
             let (mut change, last_dot) =
                 change.map_err(|rejection| key.add_key_to_rejection(rejection, is_single_key))?;
             if key.allow_oversized {

@@ -52,6 +52,8 @@ pub(crate) struct VnodeWrite {
     /// The minimum time until a tombstone is purged, in milliseconds.
     pub(crate) tombstones_kept_ms: u64,
     pub(crate) chunk_ids_max: usize,
+    pub(crate) totals_bytes_max: usize,
+    pub(crate) id_bytes_max: usize,
     pub(crate) sync_state: SyncState,
 }
 

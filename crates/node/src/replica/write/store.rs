@@ -1,10 +1,13 @@
 //! Stores a record, and updates the in-memory state that is derived from it.
 
 use quorate_causal::{Record, RecordDiff};
+use quorate_crdt::datatypes::duplicate_bytes;
+use quorate_crdt::is_removal;
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::Batch;
 
 use crate::replica::Replica;
+use crate::replica::head::Head;
 use crate::replica::record_cache::LargeRecordState;
 use crate::replica::rows::KeyRef;
 use crate::replica::rows::records::{self, PutResult, RecordIndexInfo, RecordUpdate};
@@ -25,7 +28,7 @@ impl<W> Replica<W> {
         if !self.record_cache.is_empty() {
             self.record_cache.take(&key_ref.row());
         }
-        let _ = self.update_record(
+        let stored = self.update_record(
             key_ref,
             RecordUpdate {
                 before,
@@ -34,6 +37,7 @@ impl<W> Replica<W> {
             },
             batch,
         );
+        self.track_counter_size(key_ref, &stored.shape, Some(record));
     }
 
     /// Like [`Replica::put_record`], after a merge has applied `diff` to a large record. Returns
@@ -52,11 +56,42 @@ impl<W> Replica<W> {
             incremental: Some((&large.head, diff)),
         };
         let stored = self.update_record(key_ref, update, batch);
+        // Search for duplicates only if the merge has visited all items anyway, because it loaded
+        // the record or wrote a snapshot. Also search after a removal, which frees their budget.
+        let has_delta = stored
+            .head
+            .as_deref()
+            .and_then(Head::decode)
+            .is_some_and(|head| head.debt_bytes > 0);
+        let has_removal = diff.delta.live().iter().any(|s| is_removal(&s.payload));
+        let may_search = large.merged_ms == 0 || !has_delta || has_removal;
+        self.track_counter_size(key_ref, &stored.shape, may_search.then_some(record));
         large.head = stored.head?;
         large.info = stored.shape;
         large.merged_ms = self.wall_clock.now_ms;
         large.update(record, diff);
         Some(large)
+    }
+
+    /// Updates whether `quorate status` reports a key as a large counter.
+    ///
+    /// If that depends on the ids of duplicates, this takes a pass over all ids of the `record`.
+    /// Without a record, the key then keeps its state.
+    pub(crate) fn track_counter_size(
+        &mut self,
+        key_ref: KeyRef<'_>,
+        info: &RecordIndexInfo,
+        record: Option<&Record>,
+    ) {
+        let tracker = &mut self.large_counters;
+        let mut bytes = info.totals_bytes();
+        if !tracker.is_large(bytes) && tracker.is_large(bytes + info.id_bytes()) {
+            let Some(Ok(duplicates)) = record.map(duplicate_bytes) else {
+                return;
+            };
+            bytes += duplicates;
+        }
+        tracker.update(key_ref.vnode, key_ref.bucket, key_ref.key, bytes);
     }
 
     fn update_record<'a>(
@@ -71,8 +106,6 @@ impl<W> Replica<W> {
         let before = update.before;
         let stored = records::put(self.storage(), key_ref, update, self.thresholds, batch);
         let after = &stored.shape;
-        self.large_counters
-            .update(id, bucket, key, after.totals_bytes());
         self.sweep.rewind_for_expiries(&stored.new_expiries);
         let growth = i64::from(after.is_non_expiring()) - i64::from(before.is_non_expiring());
         if growth != 0 {
