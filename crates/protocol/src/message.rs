@@ -242,6 +242,9 @@ pub struct ReadRequest {
     /// The checksum of the coordinator's own encoded record. A replica whose record has the same
     /// checksum replies with [`ReplicaReply::SameRecord`] instead of sending it.
     pub checksum: Option<u128>,
+    /// Whether a counter, set or map with a TTL is returned in full despite `digest_only`. Version
+    /// 0.2 skips this field, and returns the digest.
+    pub record_if_ttl: Option<bool>,
 }
 
 /// The reply to a [`ReplicaRequest`].

@@ -24,7 +24,7 @@ use quorate_causal::{DecodeError, Dot, Record};
 pub(crate) use item::FORMAT;
 pub use limits::duplicate_bytes;
 pub use obsolete::obsolete;
-pub use visible::{context, value_of};
+pub use visible::{context, has_ttl, value_of};
 
 use crate::base::context::CausalContext;
 use crate::base::expiry::ExpiryUpdate;

@@ -132,6 +132,18 @@ pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
         .collect()
 }
 
+/// Whether a counter, set or map has received its first TTL, which additions then inherit. The TTL
+/// may have passed, or been removed. False if the record has no items, or any item lacks a TTL.
+#[must_use]
+pub fn has_ttl(record: &Record) -> bool {
+    let mut items = record
+        .live()
+        .iter()
+        .filter(|s| is_client_visible(&s.payload))
+        .peekable();
+    items.peek().is_some() && items.all(|item| item.expiry.ever_had_ttl())
+}
+
 /// When the CRDT in this record expires.
 pub(crate) fn crdt_expiry(record: &Record) -> CrdtExpiry {
     if !record.live().iter().any(|s| s.expiry.ever_had_ttl()) {

@@ -65,6 +65,19 @@ impl NodeContext {
     /// fallback.
     pub(crate) fn apply_client_write(
         &mut self,
+        write: &mut VnodeWrite,
+    ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
+        match self.write_as_replica_or_fallback(write) {
+            // The search for a first TTL must not fail a write that succeeds without it.
+            Err(LocalWriteError::Rejected(_)) if write.discard_first_ttl_reads() => {
+                self.write_as_replica_or_fallback(write)
+            }
+            result => result,
+        }
+    }
+
+    fn write_as_replica_or_fallback(
+        &mut self,
         write: &VnodeWrite,
     ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
         let Some(targets) = &write.hint_for else {

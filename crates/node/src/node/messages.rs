@@ -302,25 +302,27 @@ impl Node {
                     let rejected = Response::Rejected(Rejection::Overloaded);
                     self.coordinator.finish(&mut self.cx, id, rejected);
                 }
-                LocalMessage::Write(id, write) => match self.cx.apply_client_write(&write) {
-                    Ok((due, written)) => {
-                        self.coordinator.account_reply_bytes(id, &written);
-                        self.cx.enqueue(LocalMessage::Written(id, written));
-                        if let Some((waiter, synced)) =
-                            due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Local(id)))
-                        {
-                            let merged = ReplicaReply::Merged { synced };
-                            self.cx.reply(waiter, merged);
+                LocalMessage::Write(id, mut write) => {
+                    match self.cx.apply_client_write(&mut write) {
+                        Ok((due, written)) => {
+                            self.coordinator.account_reply_bytes(id, &written);
+                            self.cx.enqueue(LocalMessage::Written(id, written));
+                            if let Some((waiter, synced)) =
+                                due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Local(id)))
+                            {
+                                let merged = ReplicaReply::Merged { synced };
+                                self.cx.reply(waiter, merged);
+                            }
+                        }
+                        Err(LocalWriteError::Rejected(rejection)) => {
+                            self.cx.enqueue(LocalMessage::WriteRejected(id, rejection));
+                        }
+                        Err(LocalWriteError::NeedsQuorumRead(keys)) => {
+                            self.coordinator
+                                .pre_read_expired_keys(&mut self.cx, id, write, &keys);
                         }
                     }
-                    Err(LocalWriteError::Rejected(rejection)) => {
-                        self.cx.enqueue(LocalMessage::WriteRejected(id, rejection));
-                    }
-                    Err(LocalWriteError::NeedsQuorumRead(keys)) => {
-                        self.coordinator
-                            .pre_read_expired_keys(&mut self.cx, id, write, &keys);
-                    }
-                },
+                }
                 LocalMessage::Resume(id) => self.coordinator.resume(&mut self.cx, id),
                 LocalMessage::Reply(id, reply) => self.on_reply(self.cx.config.me, id, reply),
                 LocalMessage::Written(id, written) => {

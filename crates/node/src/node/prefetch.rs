@@ -93,7 +93,10 @@ impl Node {
                 1,
                 || {
                     let key = KeyRef::new(read.vnode, read.bucket, &read.key);
-                    let is_digest = read.digest_only && read.known_dots.is_empty() && !read.hinted;
+                    let is_digest = read.digest_only
+                        && read.known_dots.is_empty()
+                        && !read.hinted
+                        && read.record_if_ttl.is_none();
                     is_digest.then(|| prefetch::digest_skip_rule(key))
                 },
                 || {

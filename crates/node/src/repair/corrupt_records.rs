@@ -204,6 +204,7 @@ impl RecordRepairer {
                 hinted: true,
                 known_dots: Bytes::new(),
                 checksum: None,
+                record_if_ttl: None,
             });
             cx.send_background_request(
                 node,

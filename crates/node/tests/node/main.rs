@@ -35,6 +35,7 @@ mod fairness;
 mod fault_isolation;
 mod feature_levels;
 mod final_sync;
+mod first_ttl;
 mod forwarding;
 mod full_disks;
 mod golden;

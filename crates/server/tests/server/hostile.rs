@@ -59,6 +59,7 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
             hinted: false,
             known_dots: Default::default(),
             checksum: None,
+            record_if_ttl: None,
         });
         let forwarded = Header {
             forwarded: true,

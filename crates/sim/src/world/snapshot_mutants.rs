@@ -106,6 +106,7 @@ impl InputHandler<'_> {
                 hinted: false,
                 known_dots: Bytes::new(),
                 checksum: None,
+                record_if_ttl: None,
             });
             record.merge(&merge.incoming);
             self.handle_with_snapshots(vec![(merge.row, merge.head)], &record, input);

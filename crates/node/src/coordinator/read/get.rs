@@ -147,6 +147,10 @@ impl Coordinator {
             .read_state(id)
             .and_then(|read| read.local_copy.as_ref())
             .map(|copy| copy.checksum);
+        let record_if_ttl = self
+            .read_state(id)
+            .is_some_and(ReadState::is_looking_for_ttl)
+            .then_some(true);
         for query in queries {
             let mut known_dots = query.hinted_dots;
             known_dots.join(&seen);
@@ -163,6 +167,7 @@ impl Coordinator {
                     known_dots.encode()
                 },
                 checksum,
+                record_if_ttl,
             });
             let message_id = match query.repeats {
                 0 => id,
@@ -276,7 +281,10 @@ impl Coordinator {
         let now_ms = cx.replica.wall_clock().now_ms;
         let replicas_agree = outcome.repairs.is_empty();
         let repairs = std::mem::take(&mut outcome.repairs);
-        self.repair_replicas(cx, &mut request_cx, &read.target, repairs);
+        // A first TTL is repaired only after the write, which the repaired record might reject.
+        if !matches!(read.purpose, ReadPurpose::FirstTtl(_)) {
+            self.repair_replicas(cx, &mut request_cx, &read.target, repairs);
+        }
         let session = read.requirements.session.as_deref();
         let rules = read.target.policy.rules();
         if rules.properties().has_siblings
@@ -340,7 +348,10 @@ fn speculative_replies(cx: &mut NodeContext, read: &ReadState) -> Option<Specula
             digest: cx.replica.cached_digest(key)?,
             result: Ok(Bytes::new()),
         }),
-        ReadPurpose::Response | ReadPurpose::Write(_) | ReadPurpose::Bounds(_) => None,
+        ReadPurpose::Response
+        | ReadPurpose::Write(_)
+        | ReadPurpose::Bounds(_)
+        | ReadPurpose::FirstTtl(_) => None,
     }
 }
 

@@ -299,6 +299,7 @@ impl Coordinator {
             hinted: false,
             known_dots: Bytes::new(),
             checksum: None,
+            record_if_ttl: None,
         };
         cx.record_request(node, id, RpcKind::Read);
         let header = cx.header(now.after(cx.config.limits.timeout));

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_crdt::datatypes::has_ttl;
 use quorate_crdt::{
     CausalContext, KeyGrouping, NewValue, OpId, Operation, OperationBatch, SyncState,
 };
@@ -41,6 +42,8 @@ pub(crate) enum ReadBeforeWrite {
     Skip,
     /// The write proceeds without the result if the read fails or takes too long.
     BestEffort,
+    /// Like [`ReadBeforeWrite::BestEffort`], but the write uses the result only if it shows a TTL.
+    FirstTtl,
     /// The write fails if the read does.
     Required,
 }
@@ -110,6 +113,19 @@ impl KeyWritePlan {
             read_before_write: ReadBeforeWrite::Skip,
             read_holders: Vec::new(),
         })
+    }
+
+    /// Whether the write adds to a counter, set or map that may have received its first TTL while
+    /// the local replica was behind. The addition would then never expire (rule R16).
+    fn may_miss_first_ttl(&self, cx: &mut NodeContext) -> bool {
+        let vnode = self.target.vnode;
+        self.target.policy.values.has_items
+            && self.plan.write.adds()
+            && cx.may_be_behind(vnode)
+            && cx
+                .replica
+                .load_cached(vnode, self.plan.bucket, &self.plan.key)
+                .is_ok_and(|record| !has_ttl(&record))
     }
 
     /// Whether the pre-read's result is already stored on enough replicas to meet the write's
@@ -197,13 +213,17 @@ impl WritePlan {
         write_requirements(targets, &self.options, self.session.as_ref())
     }
 
-    /// Applies a read-before-write rule to each key. Returns whether any key needs a read.
-    pub(crate) fn schedule_reads(&mut self, cx: &NodeContext, rule: ReadRule) -> bool {
+    /// Applies a read-before-write rule to each key, and adds the reads that look for a missed
+    /// first TTL. Returns whether any key needs a read.
+    pub(crate) fn schedule_reads(&mut self, cx: &mut NodeContext, rule: ReadRule) -> bool {
         let mut has_reads = false;
         for key in &mut self.keys {
             key.read_before_write = rule(cx, &key.target, &key.plan);
             if key.read_before_write != ReadBeforeWrite::Skip {
                 key.plan.expiry_read = ExpiryReadState::AlreadyPlanned;
+                has_reads = true;
+            } else if key.may_miss_first_ttl(cx) {
+                key.read_before_write = ReadBeforeWrite::FirstTtl;
                 has_reads = true;
             }
         }

@@ -2,7 +2,8 @@
 //! skip this.
 //!
 //! Each module in `paths` has the rule that selects these writes. The local replica also requests a
-//! read if a write would remove or restart an expired value (`replica/write/extensions.rs`).
+//! read if a write would remove or restart an expired value (`replica/write/extensions.rs`). A
+//! replica that may be behind looks for a missed first TTL before it adds to a counter, set or map.
 //!
 //! Other clients may write between the read and the write, so the local replica checks conditions
 //! atomically with the write (`replica/write/condition.rs`).
@@ -12,11 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{KeyResponse, Rejection, RequestId, Response};
+use quorate_crdt::KeyGrouping;
+use quorate_crdt::datatypes::has_ttl;
+use quorate_protocol::{KeyResponse, MergeRequest, Options, Rejection, RequestId, Response};
 
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
-use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::requirements::{QuorumRequirements, ReadRequirements};
 use crate::coordinator::write::checks::check_writable;
 use crate::coordinator::write::plan::{KeyWritePlan, ReadBeforeWrite, WritePlan};
 use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
@@ -73,6 +76,43 @@ impl PreReadState {
     }
 }
 
+/// Returns the quorums of a key's pre-read.
+fn read_requirements(
+    write_plan: &WritePlan,
+    key: &KeyWritePlan,
+) -> Result<ReadRequirements, Rejection> {
+    if key.read_before_write == ReadBeforeWrite::FirstTtl {
+        // Use neither fallbacks nor the session, because both would transfer whole records.
+        let options = Options {
+            sloppy: Some(false),
+            ..write_plan.options
+        };
+        return QuorumRequirements::new(&key.target, &options, None).read();
+    }
+    let session = write_plan.session.as_ref();
+    QuorumRequirements::new(&key.target, &write_plan.options, session).read()
+}
+
+/// Returns the repairs that give the local replica the first TTLs that the pre-reads have found, so
+/// that later additions need no read.
+fn first_ttl_repairs(write_plan: &WritePlan) -> Vec<MergeRequest> {
+    let mut repairs = Vec::new();
+    for KeyWritePlan { target, plan, .. } in &write_plan.keys {
+        if plan.expiry_read == ExpiryReadState::FoundFirstTtl
+            && let Some(read) = &plan.read
+        {
+            let key = target.key_bytes();
+            repairs.push(MergeRequest::new(
+                target.vnode,
+                target.id,
+                key,
+                read.encode(),
+            ));
+        }
+    }
+    repairs
+}
+
 impl Coordinator {
     /// Starts the pre-reads of a write.
     pub(crate) fn begin_pre_read(
@@ -82,12 +122,11 @@ impl Coordinator {
         write_plan: WritePlan,
     ) -> Result<(), Rejection> {
         // If the write cannot meet its quorums, reject it before the reads.
-        QuorumRequirements::new(
-            write_plan.target(),
-            &write_plan.options,
-            write_plan.session.as_ref(),
-        )
-        .read()?;
+        for key in &write_plan.keys {
+            if key.read_before_write == ReadBeforeWrite::Required {
+                read_requirements(&write_plan, key)?;
+            }
+        }
         if !write_plan.only_reads() {
             check_writable(cx, write_plan.target(), &write_plan.requirements()?)?;
         }
@@ -158,22 +197,18 @@ impl Coordinator {
             };
             let reads_until = state.reads_until;
             let write_plan = &state.write_plan;
-            let KeyWritePlan {
-                target,
-                read_before_write,
-                ..
-            } = &write_plan.keys[index];
-            let target = target.clone();
-            let must_read = *read_before_write == ReadBeforeWrite::Required;
+            let key = &write_plan.keys[index];
+            let target = key.target.clone();
+            let must_read = key.read_before_write == ReadBeforeWrite::Required;
             if !must_read && reads_until <= cx.now {
                 continue;
             }
-            let requirements =
-                QuorumRequirements::new(&target, &write_plan.options, write_plan.session.as_ref())
-                    .read();
+            let requirements = read_requirements(write_plan, key);
             let is_single_key = write_plan.keys.len() == 1;
-            let plan = &write_plan.keys[index].plan;
-            let purpose = if plan.write.reads_only_for_bounds() {
+            let plan = &key.plan;
+            let purpose = if key.read_before_write == ReadBeforeWrite::FirstTtl {
+                ReadPurpose::FirstTtl(id)
+            } else if plan.write.reads_only_for_bounds() {
                 ReadPurpose::Bounds(id)
             } else if is_single_key && plan.needs_only_freshness_check() {
                 // Limit freshness checks to single-key writes. With several keys, the local replica
@@ -231,8 +266,14 @@ impl Coordinator {
                 key.target = target;
             }
         }
+        let repairs = first_ttl_repairs(&write_plan);
+        let is_grouped = write_plan.target().policy.grouping != KeyGrouping::None;
+        let trace = request_cx.trace;
         if let Err(rejection) = self.write_locally(cx, request_cx.clone(), write_plan) {
             self.send_response(cx, request_cx, Response::Rejected(rejection));
+        }
+        for repair in repairs {
+            self.send_read_repair(cx, cx.config.me, repair, is_grouped, trace);
         }
     }
 
@@ -257,7 +298,14 @@ impl Coordinator {
         };
         let key = &mut state.write_plan.keys[index];
         let now_ms = cx.replica.wall_clock().now_ms;
+        let limit = cx.config.limits.siblings_bytes_max;
         match found {
+            Ok(found) if key.read_before_write == ReadBeforeWrite::FirstTtl => {
+                if has_ttl(&found.record) && state.found.add(&found.record, limit).is_ok() {
+                    key.plan.read = Some(found.record);
+                    key.plan.expiry_read = ExpiryReadState::FoundFirstTtl;
+                }
+            }
             Ok(found)
                 if !found.has_primary
                     && !key.plan.can_proceed_with_only_hints(&found.record, now_ms) =>
@@ -272,7 +320,6 @@ impl Coordinator {
                 hint_holders,
                 ..
             }) => {
-                let limit = cx.config.limits.siblings_bytes_max;
                 if let Err(rejection) = state.found.add(&record, limit) {
                     return self.finish(cx, id, Response::Rejected(rejection));
                 }

@@ -8,6 +8,7 @@ pub(crate) mod scan;
 
 use bytes::Bytes;
 use quorate_causal::Digest;
+use quorate_crdt::datatypes::has_ttl;
 use quorate_protocol::{ReadRequest, Rejection, ReplicaReply, VnodeId};
 use quorate_storage::Row;
 
@@ -59,8 +60,7 @@ impl<W> Replica<W> {
         if let Err(rejection) = self.check_key(permission, read.vnode, read.bucket, &read.key) {
             return ReplicaReply::Rejected(rejection);
         }
-        let digest_only = read.digest_only && read.known_dots.is_empty();
-        let reply = self.build_record_reply(read, digest_only);
+        let reply = self.build_record_reply(read);
         if let ReplicaReply::Rejected(Rejection::Corrupt(_)) = reply {
             let kind = CorruptionKind::UnreadableRecord;
             self.mark_corrupt(read.vnode, read.bucket, &read.key, kind);
@@ -92,8 +92,15 @@ impl<W> Replica<W> {
     }
 
     /// The stored record, or only its digest.
-    fn build_record_reply(&mut self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
+    fn build_record_reply(&mut self, read: &ReadRequest) -> ReplicaReply {
         let key_ref = KeyRef::new(read.vnode, read.bucket, &read.key);
+        let mut digest_only = read.digest_only && read.known_dots.is_empty();
+        if read.record_if_ttl == Some(true) {
+            match self.load_cached(read.vnode, read.bucket, &read.key) {
+                Ok(record) => digest_only &= !has_ttl(&record),
+                Err(rejection) => return ReplicaReply::Rejected(rejection),
+            }
+        }
         let reply = if digest_only {
             records::digest(self.storage(), key_ref)
                 .map(|Digest(digest)| ReplicaReply::Digest(digest))

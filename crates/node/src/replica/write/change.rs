@@ -43,6 +43,10 @@ impl KeyMutation {
         let Some(read) = &self.read else {
             return false;
         };
+        // An addition takes only the TTL from this read, and its response depends on nothing else.
+        if self.expiry_read == ExpiryReadState::FoundFirstTtl {
+            return false;
+        }
         // Omit the pre-read's result only if a quorum stores it and the local record is unchanged.
         // A change since the read may not have reached a quorum.
         if self.is_read_replicated && read == record {

@@ -9,7 +9,7 @@ use quorate_crdt::{Action, Operation};
 use quorate_protocol::Rejection;
 
 use crate::replica::record_cache::LoadedRecord;
-use crate::replica::write::KeyMutation;
+use crate::replica::write::{KeyMutation, VnodeWrite};
 
 /// Why a replica did not apply a write. Nothing was changed, and no dot was consumed.
 #[derive(Debug)]
@@ -33,6 +33,24 @@ pub(crate) enum ExpiryReadState {
     AlreadyPlanned,
     /// The write has read the key only for its expiry times. The read may have failed.
     Tried,
+    /// The write has read the key only to look for a missed first TTL, and has found one.
+    FoundFirstTtl,
+}
+
+impl VnodeWrite {
+    /// Discards the results of the reads that have found a first TTL. Returns whether there were
+    /// any.
+    pub(crate) fn discard_first_ttl_reads(&mut self) -> bool {
+        let mut has_discarded = false;
+        for key in &mut self.keys {
+            if key.expiry_read == ExpiryReadState::FoundFirstTtl {
+                key.expiry_read = ExpiryReadState::NotTried;
+                key.read = None;
+                has_discarded = true;
+            }
+        }
+        has_discarded
+    }
 }
 
 impl KeyMutation {

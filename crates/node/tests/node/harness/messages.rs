@@ -176,6 +176,7 @@ impl Cluster {
             hinted: false,
             known_dots: Bytes::new(),
             checksum: None,
+            record_if_ttl: None,
         };
         Message::Replica(RequestId(id), self.header(), ReplicaRequest::Read(read))
     }

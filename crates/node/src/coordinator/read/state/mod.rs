@@ -61,6 +61,10 @@ pub(crate) enum ReadPurpose {
     /// Like [`ReadPurpose::Write`], for a write that only needs to know whether the local replica
     /// is up to date. If a quorum has the digest of its cached record, the result may be empty.
     FreshnessCheck(RequestId),
+    /// The read that looks for a first TTL that the local replica has missed. Replicas without a
+    /// TTL send only their digests, which need not match. The result is then empty. Once a replica
+    /// has sent a record, the read continues like any other.
+    FirstTtl(RequestId),
 }
 
 impl ReadPurpose {
@@ -69,7 +73,8 @@ impl ReadPurpose {
         match self {
             ReadPurpose::Write(write)
             | ReadPurpose::Bounds(write)
-            | ReadPurpose::FreshnessCheck(write) => Some(*write),
+            | ReadPurpose::FreshnessCheck(write)
+            | ReadPurpose::FirstTtl(write) => Some(*write),
             ReadPurpose::Response | ReadPurpose::Commands(_) => None,
         }
     }
@@ -81,7 +86,8 @@ impl ReadPurpose {
             ReadPurpose::Response
             | ReadPurpose::Write(_)
             | ReadPurpose::Bounds(_)
-            | ReadPurpose::FreshnessCheck(_) => 0,
+            | ReadPurpose::FreshnessCheck(_)
+            | ReadPurpose::FirstTtl(_) => 0,
         }
     }
 }
@@ -360,10 +366,18 @@ impl ReadState {
     /// Whether a matching digest can replace a replica's record.
     fn accepts_digests(&self) -> bool {
         match self.purpose {
-            ReadPurpose::Response | ReadPurpose::Commands(_) | ReadPurpose::Bounds(_) => true,
+            ReadPurpose::Response
+            | ReadPurpose::Commands(_)
+            | ReadPurpose::Bounds(_)
+            | ReadPurpose::FirstTtl(_) => true,
             ReadPurpose::FreshnessCheck(_) => self.speculative.is_some(),
             ReadPurpose::Write(_) => false,
         }
+    }
+
+    /// Whether the read looks for a first TTL, and no replica has reported one yet.
+    pub(crate) fn is_looking_for_ttl(&self) -> bool {
+        matches!(self.purpose, ReadPurpose::FirstTtl(_)) && self.records().next().is_none()
     }
 
     /// The records that have arrived, from primaries and fallbacks.
@@ -397,6 +411,7 @@ impl ReadState {
 
     /// Marks a replica as queried, and returns the query.
     fn query(&mut self, now: Time, node: NodeId, digest_only: bool) -> ReplicaQuery {
+        let digest_only = digest_only || self.is_looking_for_ttl();
         let repeats = self
             .attempts
             .get(&node)
@@ -511,9 +526,10 @@ impl ReadState {
         )
     }
 
-    /// Whether all replies have the same values, and at least one of them is a full record.
+    /// Whether all replies have the same values, and at least one of them is a full record. In the
+    /// search for a first TTL, replies also agree if none of them has one.
     fn replies_agree(&self) -> bool {
-        self.has_result() && self.digests().len() == 1
+        self.is_looking_for_ttl() || (self.has_result() && self.digests().len() == 1)
     }
 
     /// Whether more records are needed: the replies differ, or no record is received or in flight.

@@ -59,6 +59,21 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
                 hinted: true,
                 known_dots: Bytes::from_static(&[1, 9]),
                 checksum: Some(u128::MAX),
+                record_if_ttl: None,
+            }),
+        ),
+        (
+            "read-if-ttl",
+            ReplicaRequest::Read(ReadRequest {
+                vnode,
+                bucket,
+                key: key.clone(),
+                digest_only: true,
+                strict: true,
+                hinted: false,
+                known_dots: Bytes::new(),
+                checksum: None,
+                record_if_ttl: Some(true),
             }),
         ),
         (
