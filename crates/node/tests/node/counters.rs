@@ -239,6 +239,23 @@ fn a_retry_counts_once_after_a_long_partition() {
     }
 }
 
+/// A known limitation.
+#[test]
+fn a_retry_counts_twice_if_its_first_node_is_away_for_over_a_day() {
+    for (hours, expected) in [(23, 2), (25, 3)] {
+        let mut c = cluster(&["here"; 3], BucketKind::Counter);
+        c.disconnect(0);
+        c.change(0, numbered(0).with(w(1)));
+        c.change(1, increment_with_id(1, "0", true));
+        c.advance_clocks(hours * HOUR);
+        c.run_for(5 * SECOND);
+        c.change(1, numbered(1));
+        c.reconnect(0);
+        c.run_for_handoff();
+        assert_eq!(local_value(&c, 0), expected);
+    }
+}
+
 #[test]
 fn a_reset_prunes_only_the_expired_ids_of_removed_counters() {
     let mut c = cluster(&["here"; 3], BucketKind::Map);
