@@ -37,6 +37,10 @@ pub enum TargetScenario {
     BucketUpdates,
     /// Operation ids expire while a replica that has counted them is cut off (decision 65).
     ExpiredIds,
+    /// The ids of duplicated increments fill a counter's budget (decision 65).
+    Duplicates,
+    /// A replica adds to a counter, set or map whose first TTL it has missed (rule R16).
+    MissedFirstTtls,
 }
 
 impl TargetScenario {
@@ -74,7 +78,9 @@ impl TargetScenario {
                 merge_loss: 0.3,
                 ..FaultModel::none()
             },
-            TargetScenario::WrongRegion => FaultModel::none(),
+            TargetScenario::WrongRegion
+            | TargetScenario::Duplicates
+            | TargetScenario::MissedFirstTtls => FaultModel::none(),
             // Lose merges, so that a write often misses the previous one, and timestamps decide.
             TargetScenario::WrongClock => FaultModel {
                 merge_loss: 0.3,
@@ -139,7 +145,10 @@ impl TargetScenario {
                 ttls: 0.5,
                 ..plain(8, 200, 800)
             },
-            TargetScenario::ExpiredIds | TargetScenario::WrongClock => OperationMix::default(),
+            TargetScenario::ExpiredIds
+            | TargetScenario::Duplicates
+            | TargetScenario::MissedFirstTtls
+            | TargetScenario::WrongClock => OperationMix::default(),
             TargetScenario::BucketUpdates => plain(4, 100, 2_000),
             TargetScenario::Zombies => OperationMix {
                 deletes: 0.4,

@@ -336,7 +336,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 38] = [
+    pub const ALL: [Profile; 40] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -375,6 +375,8 @@ impl Profile {
         Profile::focused(TargetScenario::WrongClock),
         Profile::focused(TargetScenario::BucketUpdates),
         Profile::focused(TargetScenario::ExpiredIds),
+        Profile::focused(TargetScenario::Duplicates),
+        Profile::focused(TargetScenario::MissedFirstTtls),
     ];
 
     /// Returns the profile with the smallest cluster that can reach the target scenario.
@@ -430,6 +432,16 @@ impl Profile {
                 name: "expired-ids",
                 counters: true,
                 operations: (70, 90),
+                ..small
+            },
+            TargetScenario::Duplicates => Profile {
+                name: "duplicates",
+                counters: true,
+                ..small
+            },
+            TargetScenario::MissedFirstTtls => Profile {
+                name: "missed-first-ttls",
+                counters: true,
                 ..small
             },
             TargetScenario::Rollbacks => Profile {

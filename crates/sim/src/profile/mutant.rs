@@ -158,6 +158,16 @@ pub enum Mutant {
     CatchUpWithoutChunks,
     /// The operation id of a retried increment is pruned as early as if it had not been retried.
     PruneRetriedIds,
+    /// The status omits the counters whose budget is filled by the ids of duplicates (against
+    /// decision 65).
+    HideDuplicates,
+    /// The ids of duplicates still count toward the budget after a delete, as if the delete had
+    /// observed nothing (against decision 65).
+    ChargeRemovedDuplicates,
+    /// A replica that may be behind does not find a missed first TTL (against rule R16).
+    MissFirstTtl,
+    /// The search for a first TTL also transfers the records that have none (against rule R16).
+    SendRecordsWithoutTtl,
     /// A replica claims to have the coordinator's record, whatever its checksum (against rule R17).
     IgnoreChecksum,
     /// Nodes have no admission control.
@@ -277,6 +287,12 @@ impl Mutant {
             | Mutant::CatchUpWithoutChunks
             | Mutant::IgnoreChecksum => Profile::COUNTERS,
             Mutant::PruneRetriedIds => Profile::focused(TargetScenario::ExpiredIds),
+            Mutant::HideDuplicates | Mutant::ChargeRemovedDuplicates => {
+                Profile::focused(TargetScenario::Duplicates)
+            }
+            Mutant::MissFirstTtl | Mutant::SendRecordsWithoutTtl => {
+                Profile::focused(TargetScenario::MissedFirstTtls)
+            }
             // This mutant shows only if a request loads the record before a compaction or a scrub
             // repairs it.
             Mutant::IgnoreMissingSnapshot => Profile {

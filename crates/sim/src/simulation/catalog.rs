@@ -4,6 +4,7 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use crate::checkers::operation_ids::OperationIdChecker;
+use crate::checkers::ttl_searches::TtlSearchChecker;
 use crate::clients::OperationMix;
 use crate::fault_model::FaultKind;
 use crate::faults::bursts::BurstFaults;
@@ -30,7 +31,9 @@ use crate::workloads::contenders::ContentionWorkload;
 use crate::workloads::crdt::CrdtWorkload;
 use crate::workloads::creations::BucketCreationWorkload;
 use crate::workloads::degraded::RecoveryWorkload;
+use crate::workloads::duplicates::DuplicateWorkload;
 use crate::workloads::expiring::ExpiryWorkload;
+use crate::workloads::first_ttls::FirstTtlWorkload;
 use crate::workloads::flood::OverloadWorkload;
 use crate::workloads::keyspaces::KeyspaceWorkload;
 use crate::workloads::large_collections::LargeCollectionWorkload;
@@ -54,6 +57,11 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     let linearizable_rng = SharedRng::new(stream(seed, 52));
     if profile.collections {
         actors.add_workload(LargeCollectionWorkload::new(seed, profile));
+    } else if profile.focus == Some(TargetScenario::Duplicates) {
+        actors.add_workload(DuplicateWorkload::new(seed));
+    } else if profile.focus == Some(TargetScenario::MissedFirstTtls) {
+        actors.add_workload(FirstTtlWorkload::new(seed));
+        actors.add_checker(TtlSearchChecker::default());
     } else if profile.counters {
         actors.add_workload(CrdtWorkload::for_counters(seed, profile));
         actors.add_checker(OperationIdChecker::default());

@@ -165,6 +165,14 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     if is_directed || profile.retirements {
         limits.bootstrap_bytes_per_second = 1 << 30;
     }
+    if profile.focus == Some(TargetScenario::Duplicates) {
+        limits.totals_bytes_max = 8_000;
+        limits.id_bytes_max = 4_000;
+        limits.disk_backlog_bytes_max = usize::MAX;
+    }
+    if profile.focus == Some(TargetScenario::MissedFirstTtls) {
+        limits.disk_backlog_bytes_max = usize::MAX;
+    }
     if profile.overload {
         limits.disk_backlog_bytes_max = usize::MAX;
         limits.background_bytes_per_second = 10 << 20;

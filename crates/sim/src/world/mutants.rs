@@ -261,6 +261,15 @@ impl Mutator {
                     }
                 }
             }
+            (Some(Mutant::ChargeRemovedDuplicates), Request::Write(write)) => {
+                for key in write
+                    .keys
+                    .iter_mut()
+                    .filter(|key| key.action == Action::Delete)
+                {
+                    key.context = Some(Bytes::new());
+                }
+            }
             (Some(Mutant::CountFallbackForPw), Request::Write(write)) => write.options.pw = None,
             (Some(Mutant::ReadOne), Request::Get(get)) if !world.healing => {
                 get.options.r = Some(Quorum::Count(1));
@@ -410,6 +419,10 @@ impl Mutator {
                     report.health = None;
                     report.full = None;
                 }
+            }
+            (Mutant::MissFirstTtl, ReplicaRequest::Read(read)) => read.record_if_ttl = None,
+            (Mutant::SendRecordsWithoutTtl, ReplicaRequest::Read(read)) => {
+                read.digest_only &= read.record_if_ttl.is_none();
             }
             (_, ReplicaRequest::Merge(merge)) => self.mutate_merge(world, mutant, to, merge),
             _ => {}
@@ -599,6 +612,7 @@ fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaRep
             }
             missing.live_dots = claimed.encode();
         }
+        (Mutant::HideDuplicates, ReplicaReply::Status(status)) => status.large_counters.clear(),
         (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
             *reply = ReplicaReply::Record(record.clone());
         }

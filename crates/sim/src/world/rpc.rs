@@ -134,6 +134,11 @@ impl World {
     pub(crate) fn submit_and_wait(&mut self, request: Request) -> Option<Response> {
         let node = self.random_node();
         let caller = self.send_own_request(0, node, request);
+        self.wait_for_own_response(caller)
+    }
+
+    /// Runs until the response to one of the simulator's own requests has arrived.
+    pub(crate) fn wait_for_own_response(&mut self, caller: u64) -> Option<Response> {
         self.run_until(SETTLE_US, CONNECTION_CHECK_US, |world| {
             world.requests.own_responses.contains_key(&caller)
         });

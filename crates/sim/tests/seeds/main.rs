@@ -228,6 +228,20 @@ fn retries_count_once_after_a_long_isolation() {
     first_seeds_hold(20, &profile, &["sent again", "total with pruned ids"]);
 }
 
+#[test]
+#[ignore = "slow"]
+fn counters_that_are_full_of_duplicates_are_reported_and_can_be_compacted() {
+    let profile = Profile::focused(TargetScenario::Duplicates);
+    first_seeds_hold(10, &profile, &["budget filled by duplicates"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn additions_inherit_a_missed_first_ttl() {
+    let profile = Profile::focused(TargetScenario::MissedFirstTtls);
+    first_seeds_hold(10, &profile, &["first TTL found", "no first TTL found"]);
+}
+
 /// All kinds of alterations, and a change that is complete.
 const ALTERATIONS: [&str; 6] = [
     "n raised",

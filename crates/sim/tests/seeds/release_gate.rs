@@ -80,6 +80,10 @@ test_mutants! {
     TrimHints
     CatchUpWithoutChunks
     PruneRetriedIds
+    HideDuplicates
+    ChargeRemovedDuplicates
+    MissFirstTtl
+    SendRecordsWithoutTtl
     IgnoreChecksum
     TrustOldSums
     DeleteWholePartition
