@@ -68,6 +68,9 @@ pub struct Header {
     /// apply. Empty for gets and listings, and if authentication is disabled.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub principals: Vec<Principal>,
+    /// For [`Request::Buckets`]: whether the node first merges the bucket tables of its peers, and
+    /// responds with [`Response::MergedBuckets`]. Version 0.2 ignores this field.
+    pub merges_tables: Option<bool>,
     /// Whether the value of this get counts against the frontends' response memory limit. The
     /// node's driver sets this field, which is not part of the wire format.
     #[serde(skip)]

@@ -35,6 +35,9 @@ pub enum TargetScenario {
     WrongClock,
     /// Clients update a bucket on both sides of a partition between regions (decision 9).
     BucketUpdates,
+    /// A node is cut off from the coordinator of a bucket change, and lists the buckets for a
+    /// backup (decision 9).
+    BucketCuts,
     /// Operation ids expire while a replica that has counted them is cut off (decision 65).
     ExpiredIds,
     /// The ids of duplicated increments fill a counter's budget (decision 65).
@@ -79,6 +82,7 @@ impl TargetScenario {
                 ..FaultModel::none()
             },
             TargetScenario::WrongRegion
+            | TargetScenario::BucketCuts
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls => FaultModel::none(),
             // Lose merges, so that a write often misses the previous one, and timestamps decide.
@@ -146,6 +150,7 @@ impl TargetScenario {
                 ..plain(8, 200, 800)
             },
             TargetScenario::ExpiredIds
+            | TargetScenario::BucketCuts
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls
             | TargetScenario::WrongClock => OperationMix::default(),

@@ -3,6 +3,16 @@
 //!
 //! An entry that drops a bucket also starts the deletion of its data. The table itself and its
 //! invariants are in `cluster::buckets`.
+//!
+//! # Forwarding
+//!
+//! A coordinator may not reach every node, so changes are also flooded through the monitoring
+//! topology. A node forwards each change once, when it receives the entry on its own. Entries of a
+//! whole table are not forwarded, because a node that catches up would repeat old changes.
+//!
+//! A drop is forwarded only after its coordinator has finished and *announced* it. A node that
+//! already knows the new generation rejects the proposal (rule R11), so a forwarded drop must not
+//! overtake it.
 
 use quorate_protocol::{
     Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Rejection, ReplicaReply,
@@ -12,6 +22,7 @@ use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::StorageError;
 
 use crate::api::{Event, Output};
+use crate::cluster::buckets::is_drop;
 use crate::cluster::target::KeyTarget;
 use crate::context::{NodeContext, Waiter};
 use crate::logging::{Cause, log_failure};
@@ -31,6 +42,9 @@ impl NodeContext {
         }
         if let Err(rejection) = self.merge_entry(entry.clone()) {
             return Some((waiter, ReplicaReply::Rejected(rejection)));
+        }
+        if let Waiter::Peer(from, _) = waiter {
+            self.forward_unless_drop(from, &entry);
         }
         let merged = self.buckets.entry(&entry.name);
         // If the merged entry contains an update that the coordinator has missed, return the entry,
@@ -92,12 +106,51 @@ impl NodeContext {
             ..current
         };
         self.merge_entry(entry.clone())?;
-        for node in self.up_peers() {
+        self.announce_entry(&entry);
+        Ok(())
+    }
+
+    /// Sends an entry that this node has coordinated to all reachable peers, which forward it.
+    pub(crate) fn announce_entry(&mut self, entry: &BucketEntry) {
+        self.send_entry(self.up_peers(), entry);
+    }
+
+    fn send_entry(&mut self, nodes: Vec<NodeId>, entry: &BucketEntry) {
+        for node in nodes {
             let id = self.fresh_id();
             let reply = ReplicaReply::Buckets(Some(vec![entry.clone()]));
             self.send(node, Message::Reply(id, reply));
         }
-        Ok(())
+    }
+
+    /// Forwards a bucket's entry to the monitored peers, if it has an unforwarded change. Call this
+    /// after merging `received`.
+    fn forward_entry(&mut self, from: NodeId, received: &BucketEntry) {
+        let merged = self.buckets.entry(&received.name);
+        // A later generation may be a drop that has not been announced yet.
+        if merged.generation != received.generation
+            || !self.unforwarded_buckets.remove(&merged.name)
+        {
+            return;
+        }
+        let mut nodes = self.up_peers();
+        nodes.retain(|node| *node != from && !self.monitoring.is_idle(*node));
+        self.send_entry(nodes, &merged);
+    }
+
+    /// Like [`NodeContext::forward_entry`], for an entry that has not been announced.
+    fn forward_unless_drop(&mut self, from: NodeId, received: &BucketEntry) {
+        if !is_drop(received) {
+            self.forward_entry(from, received);
+        }
+    }
+
+    /// Merges and forwards the entry with which a node has rejected a request or a proposal.
+    pub(crate) fn merge_returned_entry(&mut self, from: NodeId, entry: &BucketEntry) {
+        // Continue without an entry that cannot be stored. Another node will send it again.
+        if self.merge_entry(entry.clone()).is_ok() {
+            self.forward_unless_drop(from, entry);
+        }
     }
 
     /// Returns the ids of all keyspaces that this node knows.
@@ -109,12 +162,13 @@ impl NodeContext {
     }
 
     /// Merges an entry into the bucket table and persists it.
-    pub(crate) fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Rejection> {
+    fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Rejection> {
         let keyspaces_before = self.keyspace_ids();
         let merged = self.buckets.merge(entry, &self.layouts);
         let Some(merged) = merged.map_err(Rejection::InvalidArgument)? else {
             return Ok(());
         };
+        self.unforwarded_buckets.insert(merged.entry.name.clone());
         for keyspace in self.keyspace_ids() {
             if !keyspaces_before.contains(&keyspace) {
                 self.on_new_keyspace(keyspace);
@@ -182,14 +236,22 @@ impl NodeContext {
         format!("{keyspace}/{}", vnode.partition)
     }
 
+    /// Handles a peer's bucket table, or a single entry that it announces or forwards.
+    pub(crate) fn on_bucket_entries(&mut self, from: NodeId, entries: &[BucketEntry]) {
+        self.merge_bucket_table(entries);
+        if let [entry] = entries {
+            self.forward_entry(from, entry);
+        }
+    }
+
     /// Merges the bucket table of another node.
-    pub(crate) fn merge_bucket_table(&mut self, entries: Vec<BucketEntry>) {
+    pub(crate) fn merge_bucket_table(&mut self, entries: &[BucketEntry]) {
         for entry in entries {
             let local = self.buckets.entry(&entry.name);
-            if entry != local && local.join(&entry) != local {
+            if *entry != local && local.join(entry) != local {
                 self.emit(Event::BucketLearned);
                 // An entry that is invalid here or cannot be stored must not block the others.
-                if let Err(rejection) = self.merge_entry(entry) {
+                if let Err(rejection) = self.merge_entry(entry.clone()) {
                     let cause = match rejection {
                         // This node may lack the layout for which the entry is valid.
                         Rejection::InvalidArgument(reason) => Cause::expected(reason),

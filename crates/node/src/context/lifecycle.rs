@@ -314,7 +314,7 @@ impl NodeContext {
         if response.admits_founders && self.may_be_founder() {
             self.become_founder(DataDirOrigin::Intact);
         }
-        self.merge_bucket_table(response.buckets.unwrap_or_default());
+        self.merge_bucket_table(&response.buckets.unwrap_or_default());
         self.lifecycle.responded.insert(from);
         if response.is_intact {
             self.lifecycle.intact.insert(from);

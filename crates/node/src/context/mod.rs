@@ -103,6 +103,8 @@ pub(crate) struct NodeContext {
     /// The time and result of the latest background count of keys with tombstones.
     pub(crate) counted_tombstones: Option<(Time, u64)>,
     pub(crate) timeouts: AdaptiveTimeouts,
+    /// The buckets whose entries have changed since this node last forwarded them.
+    unforwarded_buckets: BTreeSet<String>,
     next_id: u64,
     pub(crate) host_stats: HostStats,
     /// Tracks the skew between this node's wall clock and those of its peers.
@@ -258,6 +260,7 @@ impl NodeContext {
             parked: ParkedQueue::default(),
             counted_tombstones: None,
             timeouts: AdaptiveTimeouts::default(),
+            unforwarded_buckets: BTreeSet::new(),
             next_id,
             host_stats: HostStats::default(),
             clocks: ClockSkewMonitor::default(),

@@ -9,6 +9,7 @@ use quorate_protocol::{ExplainResponse, Message, QuorumTimeout, RequestId, Respo
 use quorate_ring::NodeId;
 
 use crate::api::Event;
+use crate::cluster::buckets::is_drop;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::{
     BucketCheck, Coordinator, KeyRead, RequestContext, RequestKind, RequestState, Subrequest,
@@ -39,6 +40,11 @@ impl Coordinator {
                     found: response,
                 };
                 return self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
+            }
+            if let RequestKind::Change(change) = &state.kind
+                && is_drop(&change.proposed)
+            {
+                cx.announce_entry(&change.proposed);
             }
             self.slow_log_entry(cx, &state).report(&response, cx);
             if matches!(response, Response::QuorumTimeout(QuorumTimeout { .. })) {
@@ -185,6 +191,7 @@ fn is_cancellable(kind: &RequestKind) -> bool {
         RequestKind::Read(read) => read.purpose.parent_write().is_none(),
         RequestKind::List(list) => list.change.is_none(),
         RequestKind::Change(_)
+        | RequestKind::BucketList(_)
         | RequestKind::Status(_)
         | RequestKind::Repair(_)
         | RequestKind::Apply => false,

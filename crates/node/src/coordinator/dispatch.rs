@@ -61,6 +61,8 @@ impl Coordinator {
                 }
                 self.advance_status(cx, id);
             }
+            // This is a rejection, because tables go to `on_table_merged`.
+            RequestKind::BucketList(_) => self.stop_awaiting_table(cx, id, from),
             // Layout replies go to `membership`.
             RequestKind::Apply
             | RequestKind::Forward(_)
@@ -100,6 +102,7 @@ impl Coordinator {
                         self.on_scan_reply(cx, id, scan, None);
                     }
                 }
+                RequestKind::BucketList(_) => self.stop_awaiting_table(cx, id, node),
                 // A repair detects the lost node when its own maintenance requests fail.
                 RequestKind::Repair(_) => {}
                 RequestKind::Status(status) => {

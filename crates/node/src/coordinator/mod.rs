@@ -58,6 +58,7 @@ use quorate_ring::NodeId;
 use crate::api::RequestLogConfig;
 use crate::cluster::layouts;
 use crate::context::{LocalMessage, NodeContext, ReplyTo};
+use crate::coordinator::admin::bucket_list::BucketListState;
 use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::admin::partition_repair::RepairState;
 use crate::coordinator::admin::status::StatusRequestState;
@@ -227,6 +228,7 @@ states! {
     Read(ReadState): read_state, read_state_mut;
     Forward(ForwardState): forward_state, forward_state_mut;
     Change(BucketChangeState): change_state, change_state_mut;
+    BucketList(BucketListState): bucket_list_state, bucket_list_state_mut;
     List(ListState): list_state, list_state_mut;
     Repair(RepairState): repair_state, repair_state_mut;
     Waiting(WaitingRequest): waiting, waiting_mut;
@@ -304,6 +306,7 @@ pub(crate) enum RequestKind {
     Read(ReadState),
     Forward(ForwardState),
     Change(BucketChangeState),
+    BucketList(BucketListState),
     List(Box<ListState>),
     /// A request whose coordination has not started.
     Waiting(Box<WaitingRequest>),
@@ -350,6 +353,7 @@ impl RequestKind {
             RequestKind::PreRead(state) => state.write_plan.bytes,
             RequestKind::Consensus(state) => state.request.bytes(),
             RequestKind::Change(_)
+            | RequestKind::BucketList(_)
             | RequestKind::List(_)
             | RequestKind::Status(_)
             | RequestKind::Repair(_)

@@ -143,6 +143,7 @@ fn describe_request(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
         }
         RequestKind::Change(change) => Some(("bucket", &change.bucket, "")),
         RequestKind::Status(_)
+        | RequestKind::BucketList(_)
         | RequestKind::List(_)
         | RequestKind::Repair(_)
         | RequestKind::Apply => None,

@@ -93,7 +93,7 @@ impl Coordinator {
         passed: Stage,
     ) -> Result<(), Rejection> {
         let Some((bucket, key)) = request.target() else {
-            return self.start_keyless_request(cx, request_cx, request);
+            return self.start_keyless_request(cx, request_cx, &header, request);
         };
         let target = cx.target(bucket, key);
         target.policy.placement.check_readable(bucket)?;
@@ -123,6 +123,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
+        header: &Header,
         request: Request,
     ) -> Result<(), Rejection> {
         cx.check(match &request {
@@ -134,6 +135,10 @@ impl Coordinator {
         })?;
         match request {
             Request::Bucket(request) => self.on_bucket_request(cx, request_cx, request),
+            Request::Buckets if header.merges_tables == Some(true) => {
+                self.begin_bucket_list(cx, request_cx);
+                Ok(())
+            }
             Request::Buckets => {
                 let buckets = Response::Buckets(cx.buckets.describe_buckets_in_use(&cx.layouts));
                 cx.respond(request_cx.reply_to, buckets);

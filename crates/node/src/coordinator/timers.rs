@@ -59,6 +59,7 @@ impl Coordinator {
             RequestKind::Change(change) => change.quorum_failure(failure),
             RequestKind::List(list) => list.quorum_failure(failure),
             RequestKind::Waiting(_) => WaitingRequest::timeout_response(),
+            RequestKind::BucketList(_) => return self.finish_bucket_list(cx, id),
             RequestKind::Status(_) => return self.finish_status(cx, id),
             RequestKind::Repair(_) => return self.finish_repair(cx, id),
             // The pre-reads have the same deadline, and report which replicas did not reply.
@@ -99,6 +100,7 @@ impl Coordinator {
             | RequestKind::Consensus(_)
             | RequestKind::Waiting(_)
             | RequestKind::Change(_)
+            | RequestKind::BucketList(_)
             | RequestKind::Status(_)
             | RequestKind::Repair(_)
             | RequestKind::Apply => {}

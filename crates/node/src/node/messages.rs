@@ -354,8 +354,10 @@ impl Node {
             if let Some(peer) = self.cx.peers.get_mut(&from) {
                 peer.table_retry = Default::default();
             }
-            self.cx.merge_bucket_table(entries.unwrap_or_default());
+            self.cx
+                .on_bucket_entries(from, &entries.unwrap_or_default());
             self.membership.on_table_compared(from, id);
+            self.coordinator.on_table_merged(&mut self.cx, from, id);
             return self.resume_schema_waiters();
         }
         let proposers = &mut self.coordinator.proposers;
@@ -370,8 +372,7 @@ impl Node {
             return self.on_layout_reply(from, id, *reply);
         }
         if let ReplicaReply::Rejected(Rejection::BucketChanged(entry)) = &reply {
-            // If the entry cannot be stored, continue without it. Another node will send it again.
-            let _ = self.cx.merge_entry((**entry).clone());
+            self.cx.merge_returned_entry(from, entry);
         }
         self.cx.timeouts.record_response(self.cx.now, id, from);
         if self

@@ -241,7 +241,11 @@ fn a_read_in_a_new_generation_waits_for_the_disk() {
     // n2 receives the read, asks for the bucket table and receives it.
     c.round_trip(0, 2);
     c.deliver(0, 2);
-    assert!(c.wire.iter().all(|e| e.from != 2), "n2 answers too early");
+    assert_eq!(
+        c.in_flight(|e| e.has_endpoints(2, 0)),
+        0,
+        "n2 answers too early"
+    );
     c.write_disk(2);
     c.deliver(2, 0);
     assert_eq!(c.response_to(got), Some(&absent()));
@@ -385,9 +389,9 @@ fn bucket_tables_are_compared_periodically() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
     let dropping = c.submit(0, drop_bucket());
-    // The message to n2 is lost, and no node notices.
-    c.lose(0, 2);
-    c.settle();
+    // The messages to n2 are lost, and no node notices.
+    c.settle_without(|e| e.to == 2);
+    c.wire.clear();
     assert_matches!(c.response(dropping), Response::Bucket(_));
     assert_eq!(c.manage(2, BucketAction::Show).generation, 0);
     c.run_in_steps(30 * SECOND, 10 * SECOND);

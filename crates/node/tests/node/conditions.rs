@@ -236,9 +236,8 @@ fn a_condition_is_checked_again_in_a_new_generation() {
     let [first, second, _] = c.primaries("k");
     c.store(first, put("k", "old").with(w(3)));
     let old = c.call(first, get("k")).dots();
-    c.down(second, first);
-    c.call(second, drop_bucket());
-    c.up(second, first);
+    c.submit(second, drop_bucket());
+    c.settle_without(|e| e.to == first);
     c.wire.clear();
     let replace = if_dots(put("k", "new"), &old);
     let (response, explanation) = c.call(first, replace.clone().explained()).explained();

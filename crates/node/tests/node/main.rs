@@ -8,6 +8,8 @@
 mod admission;
 mod atomic_pages;
 mod availability;
+mod bucket_forwarding;
+mod bucket_lists;
 mod bucket_names;
 mod bucket_updates;
 mod buckets;

@@ -113,6 +113,17 @@ pub enum Response {
     Lock(LockOutcome),
     /// Revoked tokens and certificates. Nodes also send this unsolicited, with request id 0.
     Revocations(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
+    /// Like [`Response::Buckets`], after merging the bucket tables of the reachable nodes. Version
+    /// 0.2 cannot decode it, so it is sent only for
+    /// [`Header::merges_tables`](crate::Header::merges_tables).
+    MergedBuckets {
+        /// The buckets, sorted by name.
+        #[cfg_attr(test, proptest(strategy = "few()"))]
+        buckets: Vec<BucketDescription>,
+        /// Whether the nodes whose tables are missing could form a write quorum. They may then
+        /// have acknowledged a bucket that is not listed.
+        may_lack_buckets: bool,
+    },
 }
 
 /// A response inside another response. It is encoded separately, so that messages do not nest. A
@@ -287,6 +298,7 @@ impl Response {
             Response::Listed(_) => "Listed",
             Response::Bucket(_) => "Bucket",
             Response::Buckets(_) => "Buckets",
+            Response::MergedBuckets { .. } => "MergedBuckets",
             Response::Status(_) => "Status",
             Response::Repaired(_) => "Repaired",
             Response::Applied(_) => "Applied",

@@ -197,7 +197,8 @@ variants! {
     Action: Put Delete Change Expire Lock;
     BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
     Response: Keys Described QuorumTimeout Rejected Listed Bucket Buckets Status Explained Repaired
-        Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations;
+        Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations
+        MergedBuckets;
     KeyResponse: Written Found Absent Replies;
     Rejection: Malformed BadContext TooLarge InvalidArgument TooManySiblings Unavailable Overloaded
         Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge Unknown

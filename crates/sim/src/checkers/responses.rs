@@ -106,7 +106,7 @@ fn is_valid_response(request: &Request, may_have_expired: bool, response: &Respo
         (Request::Describe, Response::Described(_))
         | (Request::List(_), Response::Listed(_))
         | (Request::Bucket(_), Response::Bucket(_))
-        | (Request::Buckets, Response::Buckets(_))
+        | (Request::Buckets, Response::Buckets(_) | Response::MergedBuckets { .. })
         | (Request::Repair(_), Response::Repaired(_))
         | (Request::Layouts, Response::Layouts(_))
         | (Request::SetThrottle(_), Response::Throttle(_))

@@ -336,7 +336,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 40] = [
+    pub const ALL: [Profile; 41] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -374,6 +374,7 @@ impl Profile {
         Profile::focused(TargetScenario::WrongRegion),
         Profile::focused(TargetScenario::WrongClock),
         Profile::focused(TargetScenario::BucketUpdates),
+        Profile::focused(TargetScenario::BucketCuts),
         Profile::focused(TargetScenario::ExpiredIds),
         Profile::focused(TargetScenario::Duplicates),
         Profile::focused(TargetScenario::MissedFirstTtls),
@@ -426,6 +427,11 @@ impl Profile {
                 regions: 2,
                 copies: 2,
                 nodes: (4, 6),
+                ..small
+            },
+            TargetScenario::BucketCuts => Profile {
+                name: "bucket-cuts",
+                nodes: (3, 8),
                 ..small
             },
             TargetScenario::ExpiredIds => Profile {

@@ -35,6 +35,14 @@ pub enum Mutant {
     OverrideExplicitBucket,
     /// Every bucket update skips unreachable regions (against decision 9).
     SkipUnreachableRegions,
+    /// Nodes do not forward bucket changes (against decision 9).
+    ForwardNoEntries,
+    /// Nodes forward a bucket drop before its coordinator has announced it (against decision 9).
+    ForwardProposedDrops,
+    /// A backup lists only the buckets that its own node knows (against decision 34).
+    ListOwnBuckets,
+    /// The bucket listing of a backup never warns of missing nodes (against decision 34).
+    HideMissingTables,
     /// Conditional writes take effect even if their conditions do not hold.
     IgnoreConditions,
     /// A listing queries only one replica per partition, regardless of `r`.
@@ -311,6 +319,10 @@ impl Mutant {
             Mutant::UseOwnClock | Mutant::TrustStaleSamples | Mutant::SkipClockWait => {
                 Profile::focused(TargetScenario::WrongClock)
             }
+            Mutant::ForwardNoEntries
+            | Mutant::ForwardProposedDrops
+            | Mutant::ListOwnBuckets
+            | Mutant::HideMissingTables => Profile::focused(TargetScenario::BucketCuts),
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

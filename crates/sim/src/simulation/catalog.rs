@@ -24,6 +24,7 @@ use crate::faults::wrong_region::RegionClockJumpFault;
 use crate::focus::TargetScenario;
 use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
+use crate::workloads::bucket_cuts::BucketCutWorkload;
 use crate::workloads::bucket_updates::BucketUpdateWorkload;
 use crate::workloads::collections::CollectionWorkload;
 use crate::workloads::combinations::Fuzzer;
@@ -68,6 +69,8 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     } else if profile.focus == Some(TargetScenario::WrongClock) {
         actors.add_workload(TimedWorkload::new(seed));
         actors.add_fault(WrongClockFault::default());
+    } else if profile.focus == Some(TargetScenario::BucketCuts) {
+        actors.add_workload(BucketCutWorkload::new(seed));
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {

@@ -4,6 +4,7 @@
 //! Almost every seed runs [`registers`]. Most other workloads use their own random stream, so
 //! adding one does not affect the seeds that do not run it.
 
+pub(crate) mod bucket_cuts;
 pub(crate) mod bucket_updates;
 pub(crate) mod collections;
 pub(crate) mod combinations;

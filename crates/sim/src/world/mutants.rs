@@ -530,6 +530,10 @@ fn forge_reply(
         | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
         (Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership, ReplicaRequest::Ownership(_))
         | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
+        // Only the table requests of a listing have a deadline.
+        (Mutant::ListOwnBuckets, ReplicaRequest::Buckets(_)) if header.timeout_ms > 0 => {
+            Some(ReplicaReply::Buckets(None))
+        }
         (Mutant::IgnoreChecksum, ReplicaRequest::Read(read)) => {
             read.checksum.map(|_| ReplicaReply::SameRecord)
         }
@@ -598,6 +602,9 @@ fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaRep
     match (mutant, &mut *reply) {
         (Mutant::IgnoreBucketDrops, ReplicaReply::Buckets(table)) if !world.healing => {
             *table = None
+        }
+        (Mutant::ForwardNoEntries, ReplicaReply::Buckets(table)) => {
+            table.take_if(|entries| entries.len() == 1);
         }
         (Mutant::ServeTheDropped, ReplicaReply::Rejected(Rejection::BucketChanged(_))) => {
             *reply = MERGED

@@ -345,6 +345,14 @@ fn invariants_hold_with_a_focus() {
 
 #[test]
 #[ignore = "slow"]
+fn bucket_changes_and_listings_survive_cut_links() {
+    let profile = Profile::focused(TargetScenario::BucketCuts);
+    let sometimes = ["bucket forwarding checked", "bucket listing warned"];
+    hold((4..8).map(|seed| (seed, profile.clone())), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
 fn invariants_hold_with_updates() {
     let sometimes = ["other version", "upgrade", "too old for its cluster"];
     // In seed 83, a node of the old version hears of the new level.

@@ -37,6 +37,10 @@ test_mutants! {
     ServeTheDropped
     OverrideExplicitBucket
     SkipUnreachableRegions
+    ForwardNoEntries
+    ForwardProposedDrops
+    ListOwnBuckets
+    HideMissingTables
     IgnoreConditions
     ListOne
     ExtendTtl

@@ -3,8 +3,8 @@
 //! buckets that have the same replicas (see [`keyspaces`]).
 //!
 //! Every node stores the whole table, and merges entries into it (see [`BucketEntry::join`]).
-//! Entries come from schema changes on any node, and from table comparisons, which two nodes run on
-//! every connect and periodically.
+//! Entries come from schema changes on any node, from peers that forward them, and from table
+//! comparisons, which two nodes run on every connect and periodically.
 //!
 //! A client may write to a bucket that no client has created. The bucket then has the default
 //! properties, and the first write adds its entry. Records contain only a hash of the bucket name,
@@ -55,6 +55,8 @@ use crate::cluster::placement::Placement;
 use crate::config::{BucketDefaults, Config};
 use crate::kinds::{kind_supporting, rules_of};
 use crate::small_map::SmallMap;
+
+pub(crate) use superseded::is_drop;
 
 /// The maximum number of bucket names that a status report or rejection lists per reason.
 const NAMED_MAX: usize = 16;

@@ -388,6 +388,25 @@ impl BucketCatalog {
         }
         quorums
     }
+
+    /// Whether `nodes` alone could have acknowledged a new bucket. Its first write needs the
+    /// default `w` in one partition of the `default` keyspace. Its creation needs at least a
+    /// majority of that partition's replicas in one region.
+    pub(crate) fn could_form_write_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        for replicas in self.implicit.placement.replica_groups() {
+            for coordinator in replicas.iter().filter(|r| nodes.contains(&r.node)) {
+                for quorum in [self.defaults.w, Quorum::Local] {
+                    if let Ok(spec) =
+                        QuorumSpec::new("w", quorum, replicas, coordinator.region, false)
+                        && spec.shortfall(|node, _| nodes.contains(&node)).is_none()
+                    {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
+    }
 }
 
 /// Rejects the properties that would weaken a linearizable bucket (rule L2).

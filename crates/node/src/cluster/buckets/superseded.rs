@@ -64,14 +64,17 @@ pub(super) fn new_generation_entry(
     }))
 }
 
+/// Whether a proposed entry drops or clears its bucket.
+pub(crate) fn is_drop(proposed: &BucketEntry) -> bool {
+    // An entry that clears a bucket has properties like a creation, but supersedes no generation.
+    proposed.version == 0 && (proposed.properties.is_none() || proposed.superseded.is_none())
+}
+
 impl BucketCatalog {
     /// Whether a proposal creates a bucket identical to the existing one. Instances of an
     /// application often do this concurrently, and all of them succeed.
     pub(crate) fn repeats_creation(&self, proposed: &BucketEntry) -> bool {
-        // An entry that clears a bucket also has properties, but is not a creation, because it
-        // supersedes no generation.
-        let creates =
-            proposed.version == 0 && proposed.properties.is_some() && proposed.superseded.is_some();
+        let creates = proposed.version == 0 && !is_drop(proposed);
         let current = self.entry(&proposed.name);
         creates
             && current.generation == proposed.generation

@@ -256,9 +256,7 @@ impl Coordinator {
         // The node has a bucket entry that wins over the proposal. Merge that entry and rebase the
         // change on it.
         if let ReplicaReply::Bucket(entry) = reply {
-            // Ignore errors: a node that cannot store the entry will not confirm the next proposal
-            // either.
-            let _ = cx.merge_entry((*entry).clone());
+            cx.merge_returned_entry(from, &entry);
             return self.retry_proposal(cx, id, *entry);
         }
         let Some(change) = self.change_state_mut(id) else {

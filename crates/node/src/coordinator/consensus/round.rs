@@ -261,9 +261,7 @@ impl Round {
                     cx.on_wrong_layout(from);
                 }
                 if let Rejection::BucketChanged(entry) = &rejection {
-                    // Ignore errors: if the bucket entry cannot be merged, the acceptor keeps
-                    // rejecting the round.
-                    let _ = cx.merge_entry((**entry).clone());
+                    cx.merge_returned_entry(from, entry);
                     self.has_stale_bucket = true;
                 } else {
                     self.rejected_for = self

@@ -139,6 +139,7 @@ impl Cluster {
             Response::Revocations(revoked) => revoked.to_string(),
             Response::Throttle(throttle) => format!("{throttle:?}"),
             Response::Buckets(buckets) => format!("{buckets:?}"),
+            Response::MergedBuckets { .. } => format!("{response:?}"),
             Response::Status(status) => {
                 let payload: Vec<&str> = status.nodes.iter().map(|n| n.name.as_str()).collect();
                 format!(

@@ -545,7 +545,14 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             }),
         ),
         ("bucket", Response::Bucket(Box::new(described.clone()))),
-        ("buckets", Response::Buckets(vec![described])),
+        ("buckets", Response::Buckets(vec![described.clone()])),
+        (
+            "merged-buckets",
+            Response::MergedBuckets {
+                buckets: vec![described],
+                may_lack_buckets: true,
+            },
+        ),
         (
             "status",
             Response::Status(ClusterStatus {

@@ -23,6 +23,12 @@ pub(crate) fn all() -> Vec<(String, Message)> {
         let message = Message::Request(id, header, request);
         all.push((format!("request/{name}"), message));
     }
+    let merging = Header {
+        merges_tables: Some(true),
+        ..Header::default()
+    };
+    let message = Message::Request(id, merging, Request::Buckets);
+    all.push((text("request/merged-buckets"), message));
     for (name, response) in client::responses() {
         all.push((format!("response/{name}"), Message::Response(id, response)));
     }
@@ -67,6 +73,7 @@ fn header() -> Header {
             buckets: vec![text("cart*")],
             is_operator: true,
         }],
+        merges_tables: None,
         uses_response_memory: false,
     }
 }
