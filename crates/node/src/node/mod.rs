@@ -278,6 +278,7 @@ impl Node {
                     self.cx.request_bucket_table(node);
                     self.cx.send_handshakes();
                     self.coordinator.on_reconnect(&mut self.cx, node);
+                    self.coordinator.request_awaited_tables(&mut self.cx, node);
                     self.on_maintenance_peer_up(node);
                 }
             }

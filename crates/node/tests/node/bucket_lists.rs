@@ -59,6 +59,16 @@ fn a_backup_lists_a_bucket_that_its_node_has_missed() {
     assert_eq!(outcome(&c, listing), COMPLETE);
 }
 
+#[test]
+fn a_listing_at_startup_waits_for_the_connections() {
+    let mut c = with_stale_node();
+    c.restart(2, 0);
+    let listing = submit_listing(&mut c, 2);
+    c.open_links(2);
+    c.settle();
+    assert_eq!(outcome(&c, listing), COMPLETE);
+}
+
 /// Clients of version 0.2 cannot decode the other response.
 #[test]
 fn an_ordinary_listing_is_local() {

@@ -25,28 +25,48 @@ pub(crate) struct BucketListState {
 }
 
 impl Coordinator {
-    /// Requests the bucket table of every reachable peer.
+    /// Requests the bucket table of every reachable peer. A node that has just started also waits
+    /// for peers that are not connected yet, because a scheduled backup may be due at once.
     pub(crate) fn begin_bucket_list(
         &mut self,
         cx: &mut NodeContext,
         mut request_cx: RequestContext,
     ) {
         request_cx.deadline = request_cx.deadline.min(cx.now.after(TIMEOUT));
-        let header = request_cx.replica_header(cx);
-        let peers = cx.up_peers();
-        let state = BucketListState {
-            awaited: peers.iter().copied().collect(),
-            merged: BTreeSet::from([cx.config.me]),
-        };
+        let awaited: BTreeSet<NodeId> = cx
+            .peers
+            .keys()
+            .copied()
+            .filter(|node| cx.is_up(*node) || cx.may_connect_soon(*node))
+            .collect();
+        let is_alone = awaited.is_empty();
+        let merged = BTreeSet::from([cx.config.me]);
+        let state = BucketListState { awaited, merged };
         let id = self.start(cx, request_cx, RequestKind::BucketList(state));
-        if peers.is_empty() {
+        if is_alone {
             return self.finish_bucket_list(cx, id);
         }
-        let digest = cx.buckets.digest();
-        for node in peers {
-            let request = ReplicaRequest::Buckets(BucketsRequest { digest });
-            cx.send(node, Message::Replica(id, header.clone(), request));
+        for node in cx.up_peers() {
+            self.request_table(cx, id, node);
         }
+    }
+
+    /// Requests the table of a newly connected peer, for each listing that waits for it.
+    pub(crate) fn request_awaited_tables(&self, cx: &mut NodeContext, node: NodeId) {
+        for (id, state) in &self.requests {
+            if let RequestKind::BucketList(list) = &state.kind
+                && list.awaited.contains(&node)
+            {
+                self.request_table(cx, *id, node);
+            }
+        }
+    }
+
+    fn request_table(&self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
+        let header = self.requests[&id].request_cx.replica_header(cx);
+        let digest = cx.buckets.digest();
+        let request = ReplicaRequest::Buckets(BucketsRequest { digest });
+        cx.send(node, Message::Replica(id, header, request));
     }
 
     /// Records that a peer's reply to the table request `id` has been merged.
