@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_client::Client;
+use quorate_client::internal::MergedBuckets;
 use quorate_protocol::{BucketAction, BucketDescription, CLUSTER_BUCKET};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -116,9 +117,13 @@ async fn run(
     let partitions = layout.partitions();
     let last = Manifest::latest(repository, &cluster).await?;
     progress.set_keys_expected(last.as_ref().map_or(0, Manifest::keys));
-    let buckets = all_buckets(client).await?;
-    let series = series_id(client, last.as_ref(), options.attempts).await?;
+    // Take the start time first, so that the list has every bucket that was written before it.
     let now = repository.now_ms();
+    let MergedBuckets {
+        buckets,
+        may_lack_buckets,
+    } = all_buckets(client).await?;
+    let series = series_id(client, last.as_ref(), options.attempts).await?;
     let is_first = last.is_none();
     let number = last.as_ref().map_or(0, |last| last.number) + 1;
     let unfinished = Manifest::unfinished(repository, &cluster, number)
@@ -146,7 +151,9 @@ async fn run(
         let last = last.filter(|last| last.partitions == partitions && !options.full);
         new_manifest(last.map_or_else(Vec::new, |last| last.reusable_runs().to_vec()))
     });
-    let write = async |manifest| {
+    let write = async |mut manifest: Manifest| {
+        // A resumed backup keeps the warning, because it does not return to earlier buckets.
+        manifest.may_lack_buckets |= may_lack_buckets;
         let source = ClusterReader {
             client: client.clone(),
             layout: client.layout(),
@@ -170,22 +177,20 @@ async fn run(
 }
 
 /// Returns all buckets in use, sorted by name, including the system bucket with the credentials.
-async fn all_buckets(client: &Client) -> Result<Vec<BucketDescription>, Error> {
-    let buckets = client.buckets().await;
-    let mut buckets: Vec<BucketDescription> = buckets
-        .map_err(Error::cluster("failed to list buckets"))?
-        .into_iter()
-        .map(BucketDescription::from)
-        .collect();
+async fn all_buckets(client: &Client) -> Result<MergedBuckets, Error> {
+    let mut listed = client
+        .merged_buckets()
+        .await
+        .map_err(Error::cluster("failed to list buckets"))?;
     let system_bucket = client
         .for_commands()
         .bucket(CLUSTER_BUCKET)
         .manage(BucketAction::Show)
         .await
         .map_err(Error::cluster("failed to read the system bucket"))?;
-    buckets.push(system_bucket);
-    buckets.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(buckets)
+    listed.buckets.push(system_bucket);
+    listed.buckets.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(listed)
 }
 
 /// Whether the buckets of an unfinished backup still exist. If one was dropped and recreated,

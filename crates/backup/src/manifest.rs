@@ -57,6 +57,10 @@ pub struct Manifest {
     pub(crate) saved_ms: u64,
     /// Whether a region could not be reached. The backup may lack the latest writes of that region.
     pub lacks_region: bool,
+    /// Whether a write quorum of nodes could not be reached when the buckets were listed. The
+    /// backup may lack buckets that only those nodes know. Version 0.2 does not store this field.
+    #[serde(default)]
+    pub may_lack_buckets: bool,
     /// The number of bytes that this backup has uploaded.
     pub uploaded: u64,
     /// The buckets, by name.
@@ -146,6 +150,7 @@ impl Manifest {
             finished_ms: 0,
             saved_ms: 0,
             lacks_region: false,
+            may_lack_buckets: false,
             missing: Vec::new(),
             uploaded: 0,
             buckets: Vec::new(),

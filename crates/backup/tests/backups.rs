@@ -774,6 +774,17 @@ async fn credentials_are_restored_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn without_one_node_a_backup_is_complete() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client_at(1);
+    client.bucket("b").put("k", "v").await.unwrap();
+    cluster.stop(3);
+    let manifest = Destination::new().back_up(&client).await.manifest;
+    assert!(!manifest.is_partial() && !manifest.may_lack_buckets);
+    assert_eq!(manifest.user_buckets().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_a_region_a_backup_is_partial() {
     let cluster = Cluster::in_regions(&["eu", "us"]);
     let client = cluster.client_at(1);
@@ -800,7 +811,7 @@ async fn without_a_region_a_backup_is_partial() {
         };
         let created = create(&client, &destination.repository, options, &progress).await;
         let manifest = created.unwrap().manifest;
-        assert!(manifest.lacks_region);
+        assert!(manifest.lacks_region && manifest.may_lack_buckets);
         assert_eq!(manifest.missing, ["far", "late"]);
         destination.prune("1d", true).await;
         let backups = BackupCatalog::load(&destination.repository).await.unwrap();

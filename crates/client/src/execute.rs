@@ -160,7 +160,7 @@ impl Client {
 
     /// Builds the header for a request that originates from this client, as opposed to a forwarded
     /// one.
-    fn request_header(&self, trace: Option<Trace>) -> Header {
+    pub(crate) fn request_header(&self, trace: Option<Trace>) -> Header {
         Header {
             trace,
             is_admin: self.is_admin,

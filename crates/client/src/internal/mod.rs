@@ -17,7 +17,7 @@ pub use crate::dial::NodeDescription;
 pub use crate::entry::Content;
 pub use crate::link::InProcessTransport;
 pub use bucket::RestoreRequest;
-pub use operations::FailoverStats;
+pub use operations::{FailoverStats, MergedBuckets};
 pub use revocations::RevokeOutcome;
 pub use single_node::SingleNodeClient;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quorate_protocol::{
-    ApplyLayoutRequest, BootstrapThrottle, ClusterStatus, NodeLayoutStatus, RepairRequest,
-    RepairSummary, Request, Response,
+    ApplyLayoutRequest, BootstrapThrottle, BucketDescription, ClusterStatus, Header,
+    NodeLayoutStatus, NodeStatus, RepairRequest, RepairSummary, Request, Response,
 };
 use quorate_ring::{Layout, MAX_NODES, NodeSpec};
 use tokio::task::JoinSet;
@@ -16,7 +16,7 @@ use crate::config::{ClientConfig, ConfigError};
 use crate::connect::open_transport;
 use crate::dial::{NodeDescription, dial_endpoint, find_node};
 use crate::error::Error;
-use crate::link::{InProcessTransport, Transport};
+use crate::link::{InProcessTransport, NodeConnection, Transport};
 use crate::regions::RegionPolicy;
 use crate::requests::unexpected_response;
 
@@ -38,6 +38,15 @@ pub struct FailoverStats {
     pub cross_region_retries: u64,
     /// Whether requests currently go to a region other than the local one.
     pub is_failed_over: bool,
+}
+
+/// The result of [`Client::merged_buckets`].
+#[derive(Clone, Debug)]
+pub struct MergedBuckets {
+    /// The buckets that were created or written to, sorted by name.
+    pub buckets: Vec<BucketDescription>,
+    /// Whether the nodes that did not respond could have acknowledged a bucket on their own.
+    pub may_lack_buckets: bool,
 }
 
 /// Each method sends one request at a time. If a mutating call is cancelled, its outcome is
@@ -189,6 +198,34 @@ impl Client {
         }
     }
 
+    /// Lists the buckets that one node and its reachable peers know. A node of version 0.2 lists
+    /// only its own.
+    ///
+    /// # Errors
+    ///
+    /// Any request error.
+    pub async fn merged_buckets(&self) -> Result<MergedBuckets, Error> {
+        let header = Header {
+            merges_tables: Some(true),
+            ..self.request_header(self.trace)
+        };
+        let response = self.execute(Request::Buckets, self.timeout, header).await;
+        match response.result? {
+            Response::MergedBuckets {
+                buckets,
+                may_lack_buckets,
+            } => Ok(MergedBuckets {
+                buckets,
+                may_lack_buckets,
+            }),
+            Response::Buckets(buckets) => Ok(MergedBuckets {
+                buckets,
+                may_lack_buckets: false,
+            }),
+            other => Err(unexpected_response(&other, false)),
+        }
+    }
+
     /// Runs anti-entropy repair among all replicas of a partition. Returns a summary, even if the
     /// repair is incomplete or `timeout` expires first.
     ///
@@ -261,6 +298,39 @@ impl Client {
     ///
     /// A user-facing message that explains the failure.
     pub async fn probe(&self, node: &NodeSpec, within: Duration) -> Result<(), String> {
+        self.dial_node(node, within).await?;
+        Ok(())
+    }
+
+    /// Fetches a node's status from the node itself, which need not be in any layout.
+    ///
+    /// # Errors
+    ///
+    /// A user-facing message that explains the failure.
+    pub async fn node_status(&self, node: &NodeSpec) -> Result<NodeStatus, String> {
+        let connection = self.dial_node(node, self.timeout).await?;
+        let mut pending = connection
+            .send(Header::default(), Request::Status)
+            .map_err(|error| error.reason)?;
+        let response = tokio::time::timeout(self.timeout, pending.response())
+            .await
+            .map_err(|_| format!("no response within {:?}", self.timeout))??;
+        match response {
+            Response::Status(status) => status
+                .nodes
+                .into_iter()
+                .find(|reported| reported.id == node.id.0)
+                .ok_or_else(|| "the status omits the node itself".to_owned()),
+            Response::Rejected(rejection) => Err(rejection.to_string()),
+            other => Err(unexpected_response(&other, false).to_string()),
+        }
+    }
+
+    async fn dial_node(
+        &self,
+        node: &NodeSpec,
+        within: Duration,
+    ) -> Result<Arc<NodeConnection>, String> {
         let dial = dial_endpoint(self.shared.transport.clone(), node.quic.clone());
         match tokio::time::timeout(within, dial).await {
             Err(_) => Err(format!("no response from {} within {within:?}", node.quic)),
@@ -268,7 +338,7 @@ impl Client {
             Ok(Ok((id, ..))) if id != node.id => {
                 Err(format!("node id mismatch at {}: found {}", node.quic, id.0))
             }
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok((_, connection, _))) => Ok(connection),
         }
     }
 }

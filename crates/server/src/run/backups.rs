@@ -215,6 +215,9 @@ async fn back_up_if_due(
     if backup.lacks_region {
         tracing::warn!("region unreachable; backup may be missing its latest writes");
     }
+    if backup.may_lack_buckets {
+        tracing::warn!("write quorum unreachable; backup may be missing new buckets");
+    }
     for (bucket, error) in &created.failures {
         tracing::warn!(bucket, %error, "failed to back up bucket");
     }

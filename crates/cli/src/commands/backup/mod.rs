@@ -329,6 +329,12 @@ impl CreateArgs {
         if manifest.lacks_region {
             remark("region unreachable: the backup may be missing its latest writes");
         }
+        if manifest.may_lack_buckets {
+            remark(
+                "write quorum unreachable: the backup may be missing buckets that only the \
+                 unreachable nodes know; run `quorate status`",
+            );
+        }
         for (bucket, error) in &failures {
             remark(&format!("skipped bucket '{bucket}': {error}"));
         }
@@ -374,6 +380,7 @@ fn manifest_to_json(manifest: &Manifest) -> serde_json::Value {
         "bytes": manifest.bytes(),
         "uploaded": manifest.uploaded,
         "missing_region": manifest.lacks_region,
+        "may_lack_buckets": manifest.may_lack_buckets,
         "partial": manifest.is_partial(),
         "missing": manifest.missing,
         "buckets": buckets.collect::<Vec<_>>(),
