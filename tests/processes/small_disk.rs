@@ -76,6 +76,48 @@ fn a_small_volume_rejects_values_and_still_accepts_deletes() {
 
 #[test]
 #[ignore = "needs user namespaces"]
+fn a_join_is_rejected_if_the_data_does_not_fit_on_the_new_node() {
+    let mut cluster = Cluster::init_with_capacity(3, 2);
+    cluster.start_all();
+    let http = http();
+    for key in 0..40 {
+        let url = cluster.url(1, "files", &key.to_string());
+        let value = random_value(key, 1 << 20);
+        assert!(wait_until(START_MAX, || http
+            .put(&url)
+            .send(&value)
+            .unwrap()
+            .status()
+            == 204));
+    }
+    // Each new node gets about 24 MiB.
+    for (number, size) in [(4, "20m"), (5, "400m")] {
+        let file = cluster.enroll_as(number, &[]);
+        start_on_volume(&mut cluster, number, size);
+        cluster.await_node(number);
+        cluster.ok(&["cluster", "join", file.to_str().unwrap()]);
+    }
+    let plan = || cluster.ok(&["cluster", "plan"]).text();
+    let warning = "Insufficient disk space on node-4";
+    assert!(
+        wait_until(START_MAX, || plan().contains(warning)),
+        "{}",
+        plan()
+    );
+
+    let mut arguments = vec!["cluster", "apply", "--version", "2", "--force"];
+    let error = cluster.cli(&arguments).expect(1).stderr;
+    assert!(
+        error.contains(warning) && !error.contains("node-5"),
+        "{error}"
+    );
+    assert!(error.contains("--accept-full-disks"), "{error}");
+    arguments.push("--accept-full-disks");
+    cluster.ok(&arguments);
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
 fn a_full_cluster_accepts_writes_again_after_three_nodes_join() {
     let mut cluster = Cluster::init_with_capacity(3, 3);
     // Node 3 is full first, so it lacks the last writes.

@@ -116,5 +116,6 @@ apply() {
     version=$("$quorate" cluster plan "${client[@]}" "$@" -o json | tr -d ' \n' |
         sed -n 's/.*"version":\([0-9]*\).*/\1/p') || return
     "$quorate" cluster apply "${client[@]}" "$@" --version "$version" --follow \
-        ${accept_loss:+--accept-loss} ${accept_fewer_replicas:+--accept-fewer-replicas}
+        ${accept_loss:+--accept-loss} ${accept_fewer_replicas:+--accept-fewer-replicas} \
+        ${accept_full_disks:+--accept-full-disks}
 }

@@ -65,7 +65,7 @@ pub(super) struct AcceptedRisks {
     #[arg(long)]
     accept_stale_reads: bool,
 
-    /// Add replicas even if the data to copy exceeds a node's free disk space
+    /// Add nodes or replicas even if the data to copy exceeds a node's free disk space
     #[arg(long)]
     accept_full_disks: bool,
 
@@ -113,7 +113,7 @@ impl AcceptedRisks {
             return Ok(());
         }
         Err(Failure::new(format!(
-            "unsafe replication change:\n{}\nResolve these warnings, or use {}",
+            "unsafe layout change:\n{}\nResolve these warnings, or use {}",
             lines.join("\n"),
             flags.join(" ")
         )))

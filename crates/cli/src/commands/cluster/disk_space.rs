@@ -1,16 +1,54 @@
 //! Compares the data that a plan copies with the free disk space of the nodes.
 
-use quorate_protocol::ClusterStatus;
+use futures_util::{StreamExt, stream};
+use quorate_client::Client;
+use quorate_protocol::{ClusterStatus, NodeStatus};
 use quorate_report::{NodePlan, Warning, WarningCode};
+use quorate_ring::NodeSpec;
 
+use super::machines::PROBES_MAX;
 use crate::output::human_bytes;
 
+/// Checks the disks of the nodes that are in the cluster's status.
+pub(super) fn check_member_disks(plans: &[NodePlan], status: &ClusterStatus) -> Vec<Warning> {
+    let warnings = plans.iter().filter_map(|plan| {
+        let reported = status.nodes.iter().find(|node| node.name == plan.name)?;
+        disk_space_warning(plan, reported)
+    });
+    warnings.collect()
+}
+
+/// Checks the disks of joining nodes. The cluster's status omits them, so each one is queried. A
+/// disk whose free space cannot be queried gets a warning too.
+pub(super) async fn check_joining_disks<'a>(
+    client: &Client,
+    plans: &[NodePlan],
+    joining: impl Iterator<Item = &'a NodeSpec>,
+) -> Vec<Warning> {
+    let checks = stream::iter(joining).map(|node| async move {
+        let plan = plans
+            .iter()
+            .find(|plan| plan.name == node.name && plan.bytes_gained > 0)?;
+        match client.node_status(node).await {
+            Ok(reported) => disk_space_warning(plan, &reported),
+            Err(error) => Some(Warning::for_node(
+                WarningCode::InsufficientDiskSpace,
+                &node.name,
+                format!(
+                    "Unknown disk space on {}: {error}. Check that about {} fit above the disk \
+                     reserve.",
+                    node.name,
+                    human_bytes(plan.bytes_gained)
+                ),
+            )),
+        }
+    });
+    let outcomes = checks.buffered(PROBES_MAX);
+    outcomes.filter_map(std::future::ready).collect().await
+}
+
 /// Warns if the data that a node will receive exceeds its free space minus the disk reserve.
-pub(super) fn disk_space_warning(node: &NodePlan, status: &ClusterStatus) -> Option<Warning> {
-    let reported = status
-        .nodes
-        .iter()
-        .find(|report| report.name == node.name)?;
+fn disk_space_warning(node: &NodePlan, reported: &NodeStatus) -> Option<Warning> {
     let reserve = reported.disk_reserve_bytes;
     let available = reported.disk_free_bytes.saturating_sub(reserve);
     // Treat the free space as unknown if the node reports 0 for both free space and reserve.
@@ -32,8 +70,6 @@ pub(super) fn disk_space_warning(node: &NodePlan, status: &ClusterStatus) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::NodeStatus;
-
     use super::*;
 
     #[test]
@@ -48,11 +84,7 @@ mod tests {
                 disk_reserve_bytes,
                 ..NodeStatus::default()
             };
-            let status = ClusterStatus {
-                nodes: vec![reported],
-                ..ClusterStatus::default()
-            };
-            disk_space_warning(&node, &status).is_some()
+            disk_space_warning(&node, &reported).is_some()
         };
         assert!(!warns(20, 50, 30));
         assert!(warns(21, 50, 30));

@@ -12,7 +12,7 @@ use quorate_ring::NodeSpec;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of concurrent probes. Each one costs a handshake and a copy of the layout.
-const PROBES_MAX: usize = 16;
+pub(super) const PROBES_MAX: usize = 16;
 
 /// Returns the distinct nodes of all live layouts, starting with those of the newest layout.
 pub(super) fn live_nodes(live: &LiveLayouts) -> Vec<NodeSpec> {

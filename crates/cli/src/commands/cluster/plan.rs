@@ -14,7 +14,7 @@ use quorate_ring::{Layout, LayoutError, MIN_PARTITIONS_PER_NODE, NodeId};
 use serde::Serialize;
 
 use super::cleanups::pending_cleanup_warnings;
-use super::disk_space::disk_space_warning;
+use super::disk_space::{check_joining_disks, check_member_disks};
 use super::keyspace_plan::{
     KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
 };
@@ -162,11 +162,7 @@ pub(super) async fn build_plan(
     warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     warnings.extend(partition_count_warning(&effect.nodes, next.partitions()));
-    let disk_warnings: Vec<_> = effect
-        .nodes
-        .iter()
-        .filter_map(|node| disk_space_warning(node, &status))
-        .collect();
+    let disk_warnings = check_member_disks(&effect.nodes, &status);
     warnings.extend(disk_warnings.iter().cloned());
     let last_regions = find_buckets_losing_last_region(client, &known, &next, &apply).await?;
     warnings.extend(last_regions.warnings);
@@ -194,7 +190,17 @@ pub(super) async fn build_plan(
     for node in joining.clone() {
         generation::check_can_join(client, &known, node).await?;
     }
-    blockers.extend(probe_joining(client, joining).await);
+    let unreachable = probe_joining(client, joining.clone()).await;
+    // A node that is still leaving is in the status, and an unreachable one is a blocker.
+    let unchecked = joining.filter(|node| {
+        known.live.node(node.id).is_none()
+            && !unreachable
+                .iter()
+                .any(|warning| warning.nodes.contains(&node.name))
+    });
+    let joining_disk_warnings = check_joining_disks(client, &effect.nodes, unchecked).await;
+    warnings.extend(joining_disk_warnings.iter().cloned());
+    blockers.extend(unreachable);
     for spec in next.nodes() {
         let others = next.nodes().iter().filter(|n| n.id != spec.id);
         if current.node(spec.id).is_none()
@@ -217,6 +223,9 @@ pub(super) async fn build_plan(
     let losses = count_partition_losses(&known, &apply);
     let forced = forced_change_warnings(&current, &apply, &status, losses);
     let mut risks = replication_risks(checked, &disk_warnings);
+    if !is_recovery {
+        risks.extend(joining_disk_warnings);
+    }
     let mut required_flag = String::new();
     if !forced.is_empty() {
         // `--accept-loss` implies accepting fewer replicas.
