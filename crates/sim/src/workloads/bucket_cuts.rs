@@ -32,6 +32,9 @@ const FORWARDING_US: u64 = 10_000;
 /// The maximum time between a cut and the change. Nodes detect a cut after about a second.
 const CUT_AGE_US_MAX: u64 = 1_500_000;
 
+/// The client gives up after this time, so that a run ends even if the tables never converge.
+const RUN_US_MAX: u64 = 120_000_000;
+
 /// What the client does next in a round.
 #[derive(Clone, Debug)]
 enum Step {
@@ -57,6 +60,7 @@ pub(crate) struct BucketCutWorkload {
     log: Log<()>,
     /// The number of acknowledged changes.
     changes: usize,
+    has_failed: bool,
     step: Step,
     round: Round,
 }
@@ -67,6 +71,7 @@ impl BucketCutWorkload {
             rng: stream(seed, 25),
             log: Log::new(CALLERS),
             changes: 0,
+            has_failed: false,
             step: Step::Cut,
             round: Round::default(),
         }
@@ -237,6 +242,12 @@ impl Workload for BucketCutWorkload {
     fn begin(&mut self, world: &mut World, _: usize) {
         match self.step.clone() {
             Step::Cut if world.healing => {}
+            Step::Cut if !world.violations.is_empty() => self.has_failed = true,
+            Step::Cut if world.now > RUN_US_MAX => {
+                let violation = format!("only {} bucket changes have completed", self.changes);
+                world.violations.push(violation);
+                self.has_failed = true;
+            }
             Step::Cut => self.cut_links(world),
             Step::Change => self.send_change(world),
             Step::List(changed) => self.send_listing(world, &changed),
@@ -257,7 +268,7 @@ impl Workload for BucketCutWorkload {
                     "a bucket change failed in {:?}: {response:?}",
                     self.round
                 ));
-                self.changes = CHANGES;
+                self.end_round(world);
             }
         }
     }
@@ -277,7 +288,7 @@ impl Workload for BucketCutWorkload {
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {
-        need == ActorRequirement::MoreOperations && self.changes < CHANGES
+        need == ActorRequirement::MoreOperations && self.changes < CHANGES && !self.has_failed
     }
 
     fn keys(&self) -> Vec<(String, String)> {
