@@ -97,7 +97,7 @@ fn a_join_is_rejected_if_the_data_does_not_fit_on_the_new_node() {
         cluster.await_node(number);
         cluster.ok(&["cluster", "join", file.to_str().unwrap()]);
     }
-    let plan = || cluster.ok(&["cluster", "plan"]).text();
+    let plan = || cluster.ok(&["cluster", "plan"]).text().to_owned();
     let warning = "Insufficient disk space on node-4";
     assert!(
         wait_until(START_MAX, || plan().contains(warning)),
