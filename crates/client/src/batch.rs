@@ -1,6 +1,6 @@
 //! Atomic batches: several writes to one key group, that is, to keys with the same partition key.
 
-use quorate_protocol::{Action, KeyWrite, Request, Response, Write};
+use quorate_protocol::{Action, KeyWrite, Response, Write};
 
 use crate::bucket::Bucket;
 use crate::context::Context;
@@ -60,10 +60,7 @@ impl BatchRequest {
     /// Adds a write to the batch. Set quorums, `sloppy` and the timeout on the batch itself.
     /// Setting them on an individual write is an error.
     pub fn write(mut self, write: impl BatchOperation) -> Self {
-        match write.into_write() {
-            Ok(write) => self.builder.request.keys.extend(write.keys),
-            Err(reason) => self.builder.invalidate(reason),
-        }
+        write.add_to(&mut self);
         self
     }
 
@@ -85,7 +82,7 @@ impl BatchRequest {
         if self.builder.request.keys.is_empty() {
             return ExplainOutput::unsent(self.builder.validate().map(|()| Vec::new()));
         }
-        let output = self.builder.send(Request::Write).await;
+        let output = self.builder.send_with_op_ids().await;
         output.and_then(|response| match response {
             Response::Keys(keys) => Ok(keys
                 .iter()
@@ -104,8 +101,8 @@ pub trait BatchOperation: sealed::Sealed {}
 
 mod sealed {
     pub trait Sealed {
-        /// Returns the write, or the reason why it is invalid in a batch.
-        fn into_write(self) -> Result<quorate_protocol::Write, String>;
+        /// Adds the write to the batch. An invalid write invalidates the batch.
+        fn add_to(self, batch: &mut crate::batch::BatchRequest);
     }
 }
 
@@ -114,8 +111,11 @@ macro_rules! impl_batch_operation {
         impl BatchOperation for $request {}
 
         impl sealed::Sealed for $request {
-            fn into_write(self) -> Result<Write, String> {
-                build_operation(self.builder)
+            fn add_to(self, batch: &mut BatchRequest) {
+                match check_operation(&self.builder) {
+                    Ok(()) => batch.builder.append(self.builder),
+                    Err(reason) => batch.builder.invalidate(reason),
+                }
             }
         }
     )*};
@@ -128,7 +128,8 @@ impl_batch_operation!(
     IncrementRequest
 );
 
-fn build_operation(builder: RequestBuilder<Write>) -> Result<Write, String> {
+/// Returns the reason why a write is invalid in a batch.
+fn check_operation(builder: &RequestBuilder<Write>) -> Result<(), String> {
     for &option in builder.options_set() {
         let hint = match option {
             "r" | "pr" | "w" | "pw" | "dw" | "sloppy" | "timeout" => "set the option on the batch",
@@ -142,5 +143,5 @@ fn build_operation(builder: RequestBuilder<Write>) -> Result<Write, String> {
     if builder.client.is_in_session() {
         return Err(NO_SESSIONS.to_owned());
     }
-    builder.build()
+    Ok(())
 }

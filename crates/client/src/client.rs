@@ -15,6 +15,7 @@ use crate::budget::RetryBudget;
 use crate::client_metrics::ClientMetrics;
 use crate::error::Error;
 use crate::link::{Link, Transport};
+use crate::op_id::OpIdClock;
 use crate::regions::{RegionPolicy, Regions};
 use crate::routing::Router;
 use crate::session::Session;
@@ -80,6 +81,7 @@ pub(crate) struct Shared {
     pub(crate) hedges: RetryBudget,
     /// Limits the number of retries.
     pub(crate) retries: RetryBudget,
+    pub(crate) op_id_clock: OpIdClock,
     pub(crate) metrics: ClientMetrics,
     /// The shared watch registry, which is dropped with its last watch. The reference is weak
     /// because the registry owns a clone of the client.
@@ -146,7 +148,7 @@ impl ClusterView {
         }
         ClusterView {
             links,
-            routes: Router::new(Layout::clone(&layout)),
+            routes: Router::new(Layout::clone(&layout)).with_scan_seed(rand::random()),
             layout,
         }
     }
@@ -181,6 +183,7 @@ impl Client {
             bucket_kinds: Mutex::default(),
             hedges: RetryBudget::new(HEDGES_PERCENT, HEDGES_BURST),
             retries: RetryBudget::new(RETRIES_PERCENT, RETRIES_BURST),
+            op_id_clock: OpIdClock::default(),
             metrics: ClientMetrics::default(),
             watches: Mutex::default(),
             lock_watches: Mutex::default(),

@@ -82,6 +82,9 @@ fn decode_counter(value: Option<Value>) -> Result<i64, String> {
 /// [`as_retry`](Self::as_retry). Retrying with a new request could apply the increment twice. After
 /// a node failure, so could a clone without `as_retry`.
 ///
+/// If a node rejects the id as expired because the client's clock is behind, the client resends the
+/// increment with a new id, unless an earlier attempt may have been applied.
+///
 /// In a linearizable bucket, a lost response always yields an unknown outcome, because a retry may
 /// return a later value.
 #[must_use = "requests do nothing unless awaited"]

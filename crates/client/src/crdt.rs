@@ -96,11 +96,12 @@ impl Bucket {
     pub fn change(&self, key: impl Into<String>, operation: &Operation) -> CrdtUpdateRequest {
         let change = Change {
             operations: vec![operation.encode()],
-            op_id: operation.increments_counter().then(crate::op_id::generate),
             ..Change::default()
         };
         let mut builder = self.write(key, Action::Change(change));
-        if !operation.increments_counter() {
+        if operation.increments_counter() {
+            builder.generate_op_id();
+        } else {
             builder.forbid("op_id", "only increments are deduplicated");
             builder.forbid("as_retry", "only increments are deduplicated");
         }

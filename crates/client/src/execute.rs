@@ -189,7 +189,7 @@ impl Client {
             let candidates = routes.candidates(&request, &grouping, &region, contact, |node| {
                 view.links[&node].status()
             });
-            if request.target().is_some()
+            if (request.target().is_some() || matches!(request, Request::List(_)))
                 && let Some(preferred) = routes.preferred_node(&request, &grouping, &region)
                 && candidates.front() != Some(&preferred)
             {

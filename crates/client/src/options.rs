@@ -205,14 +205,13 @@ macro_rules! idempotency_options {
         /// minutes, or for a day with `as_retry`, and stores up to 4 MiB of ids.
         #[doc(alias = "idempotency_key")]
         pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
-            self.builder.mark_set("op_id");
-            self.builder.change().op_id = Some(op_id.into());
+            self.builder.set_op_id(op_id.into());
             self
         }
 
         /// Marks the request as a retry. After an unknown outcome, send a clone of the original
         /// request with this flag, and the increment counts once. A generated operation id is
-        /// valid for about a minute.
+        /// valid for about a minute after the first attempt.
         ///
         /// This does not enable retries: a new request has a new id, and counts separately.
         #[allow(

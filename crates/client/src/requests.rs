@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Backoff, Change, Condition, ExpirySpec, KeyResponse, KeyWrite, Quorum, Request,
-    Response, Value, Write,
+    Action, Backoff, Change, Condition, ExpirySpec, KeyResponse, KeyWrite, Quorum, Rejection,
+    Request, Response, Value, Write,
 };
 use tokio::time::Instant;
 
@@ -16,11 +16,15 @@ use crate::client::{Client, deadline, remaining};
 use crate::context::Context;
 use crate::error::Error;
 use crate::explain::ExplainOutput;
+use crate::op_id::GeneratedId;
 use crate::quorum::IntoQuorum;
 
 /// The backoff before retrying a write with an unknown outcome, which gives the cluster time to
 /// detect a failed coordinator. Jitter adds up to 100%.
 const BACKOFF: Backoff = Backoff::from_millis(100, 60_000);
+
+/// How often one write replaces an expired operation id. Once is enough if the nodes' clocks agree.
+const OP_ID_REPLACEMENTS_MAX: u32 = 3;
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -35,6 +39,8 @@ pub(crate) struct RequestBuilder<R> {
     options_set: Vec<&'static str>,
     /// The options that do not apply to this operation, with the reason.
     forbidden: Vec<(&'static str, &'static str)>,
+    /// For a write: the operation ids that the client generates, by the index of their key.
+    generated_ids: Vec<(usize, GeneratedId)>,
 }
 
 impl<R> RequestBuilder<R> {
@@ -46,6 +52,7 @@ impl<R> RequestBuilder<R> {
             invalid: None,
             options_set: Vec::new(),
             forbidden: Vec::new(),
+            generated_ids: Vec::new(),
         }
     }
 
@@ -94,11 +101,6 @@ impl<R> RequestBuilder<R> {
         }
     }
 
-    /// Returns the request, or the reason why it is invalid.
-    pub(crate) fn build(self) -> Result<R, String> {
-        self.invalid.map_or(Ok(self.request), Err)
-    }
-
     pub(crate) async fn send(self, into: impl FnOnce(R) -> Request) -> ExplainOutput<Response> {
         if let Err(error) = self.validate() {
             return ExplainOutput::unsent(Err(error));
@@ -127,6 +129,31 @@ impl RequestBuilder<Write> {
             Action::Change(change) => change,
             other => unreachable!("expected a CRDT update, found {other:?}"),
         }
+    }
+
+    /// Gives the update an operation id, whose text is generated when the write is sent.
+    pub(crate) fn generate_op_id(&mut self) {
+        self.change().op_id = Some(String::new());
+        self.generated_ids = vec![(0, GeneratedId::default())];
+    }
+
+    /// Sets the caller's operation id, which the client never replaces.
+    pub(crate) fn set_op_id(&mut self, op_id: String) {
+        self.mark_set("op_id");
+        self.change().op_id = Some(op_id);
+        self.generated_ids.clear();
+    }
+
+    /// Adds the keys of another write to this batch.
+    pub(crate) fn append(&mut self, other: Self) {
+        if let Some(reason) = other.invalid {
+            return self.invalidate(reason);
+        }
+        for (index, id) in other.generated_ids {
+            self.generated_ids
+                .push((self.request.keys.len() + index, id));
+        }
+        self.request.keys.extend(other.request.keys);
     }
 
     /// Sets the causal context. `None` means that the key was absent.
@@ -211,12 +238,73 @@ impl RequestBuilder<Write> {
     }
 
     async fn send_once(self) -> ExplainOutput<KeyResponse> {
-        let output = self.send(Request::Write).await;
+        let output = self.send_with_op_ids().await;
         output.and_then(|response| {
             response
                 .into_key_response()
                 .map_err(|other| unexpected_response(&other, true))
         })
+    }
+
+    /// Generates the operation ids, and sends the write. If a node rejects such an id as expired,
+    /// resends the write with a new id, unless an attempt with the old one may have been applied.
+    pub(crate) async fn send_with_op_ids(mut self) -> ExplainOutput<Response> {
+        if self.generated_ids.is_empty() {
+            return self.send(Request::Write).await;
+        }
+        let deadline = deadline(self.timeout);
+        let mut replacements = 0;
+        loop {
+            for (index, id) in &self.generated_ids {
+                if let Action::Change(change) = &mut self.request.keys[*index].action {
+                    change.op_id = Some(id.begin_attempt(&self.client.shared.op_id_clock));
+                }
+            }
+            let output = self.clone().send(Request::Write).await;
+            let error = match &output.result {
+                Err(error) if !error.is_outcome_unknown() => error,
+                _ => return output,
+            };
+            for (_, id) in &self.generated_ids {
+                id.on_not_applied();
+            }
+            let expired = self.correct_clock(error);
+            let may_replace = expired.is_some_and(GeneratedId::is_replaceable);
+            self.timeout = remaining(deadline);
+            if !may_replace || replacements == OP_ID_REPLACEMENTS_MAX || self.timeout.is_zero() {
+                return output;
+            }
+            replacements += 1;
+        }
+    }
+
+    /// If `error` rejects a generated id as expired, corrects the client's clock and returns that
+    /// id. The age of a caller's id says nothing about the clock.
+    fn correct_clock(&self, error: &Error) -> Option<&GeneratedId> {
+        let Error::Rejected {
+            rejection: Rejection::InvalidArgument(message),
+            ..
+        } = error
+        else {
+            return None;
+        };
+        let keys = &self.request.keys;
+        for (index, id) in &self.generated_ids {
+            let write = &keys[*index];
+            // The rejection of a batch begins with the key that has caused it.
+            let prefix = match keys.len() {
+                1 => String::new(),
+                _ => format!("'{}/{}': ", write.bucket, write.key),
+            };
+            if let Some(message) = message.strip_prefix(&prefix)
+                && let Action::Change(change) = &write.action
+                && let Some(sent) = &change.op_id
+                && self.client.shared.op_id_clock.correct(sent, message)
+            {
+                return Some(id);
+            }
+        }
+        None
     }
 }
 

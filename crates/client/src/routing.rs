@@ -41,14 +41,23 @@ pub(crate) struct Router {
     layout: Layout,
     /// The truncated preference list of each partition, computed on first use.
     preferences: Vec<OnceLock<PreferenceList>>,
+    /// The partition whose nodes coordinate this client's scans of whole buckets.
+    scan_partition: Partition,
 }
 
 impl Router {
     pub(crate) fn new(layout: Layout) -> Self {
         Router {
             preferences: vec![OnceLock::new(); layout.partitions().into()],
+            scan_partition: Partition(0),
             layout,
         }
+    }
+
+    /// Selects the node for scans by a random number, so that clients use different nodes.
+    pub(crate) fn with_scan_seed(mut self, seed: u16) -> Self {
+        self.scan_partition = Partition(seed % self.layout.partitions());
+        self
     }
 
     /// Returns a partition's primaries and first fallbacks.
@@ -112,11 +121,18 @@ impl Router {
                 .map(|(bucket, key)| partition_of(bucket, key)),
         };
         let partition = partition.filter(|partition| partition.0 < self.layout.partitions());
-        // Default to partition 0, because any node can serve a request without a partition.
+        // Any node can serve a request without a partition. Scans spread over the nodes. The others
+        // are rare admin requests, and prefer the lowest node id so that they see one node's state.
+        let is_scan = matches!(request, Request::List(_));
+        let default = if is_scan {
+            self.scan_partition
+        } else {
+            Partition(0)
+        };
         let PreferenceList {
             primaries,
             fallbacks,
-        } = self.preference(partition.unwrap_or(Partition(0)));
+        } = self.preference(partition.unwrap_or(default));
         let is_in_region =
             |node: &NodeId| self.layout.node(*node).is_some_and(|n| n.region == region);
         let contact = contact.filter(|node| !primaries.contains(node) && !fallbacks.contains(node));
@@ -132,9 +148,10 @@ impl Router {
             .filter(is_in_region)
             .map(|node| (rank(node, false), node));
         let mut ranked: Vec<_> = primaries.chain(others).collect();
-        match partition {
-            Some(_) => ranked.sort_by_key(|(rank, _)| *rank),
-            None => ranked.sort_unstable(),
+        if partition.is_some() || is_scan {
+            ranked.sort_by_key(|(rank, _)| *rank);
+        } else {
+            ranked.sort_unstable();
         }
         ranked.into_iter().map(|(_, node)| node).collect()
     }

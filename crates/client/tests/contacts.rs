@@ -1,10 +1,11 @@
-//! Tests a client that reaches only one node of a large cluster.
+//! Tests which nodes of a large cluster a client uses.
 
-use std::sync::{Arc, LazyLock};
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock, Mutex};
 
 use quorate_client::Client;
 use quorate_client::internal::InProcessTransport;
-use quorate_protocol::{DescribeResponse, Header, KeyResponse, Request, Response};
+use quorate_protocol::{DescribeResponse, Header, KeyResponse, Listing, Request, Response};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
@@ -70,4 +71,43 @@ async fn a_request_is_retried_through_the_node_that_a_refresh_finds() {
         let bucket = Client::in_process(Arc::new(SingleReachableNode(NodeId(30)))).bucket("b");
         assert_eq!(bucket.get(key.to_string()).await.unwrap(), None);
     }
+}
+
+/// A cluster that records the node of its last request.
+#[derive(Debug, Default)]
+struct LastNode(Mutex<Option<NodeId>>);
+
+impl InProcessTransport for LastNode {
+    fn layout(&self) -> Layout {
+        LAYOUT.clone()
+    }
+
+    fn is_running(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn submit(
+        &self,
+        node: NodeId,
+        _: Header,
+        _: Request,
+        response: oneshot::Sender<Response>,
+    ) -> Result<(), String> {
+        *self.0.lock().unwrap() = Some(node);
+        let _ = response.send(Response::Listed(Listing::default()));
+        Ok(())
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_listings_of_different_clients_go_to_different_nodes() {
+    let cluster = Arc::new(LastNode::default());
+    let mut nodes = BTreeSet::new();
+    for _ in 0..20 {
+        let bucket = Client::in_process(cluster.clone()).bucket("b");
+        bucket.keys().await.unwrap();
+        nodes.insert(cluster.0.lock().unwrap().take());
+    }
+    assert!(nodes.len() > 3, "{nodes:?}");
 }

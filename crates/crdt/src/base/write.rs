@@ -354,9 +354,12 @@ pub enum WriteError {
         bound: Bound,
     },
     /// The operation id is older than the retry window, so a duplicate could go undetected.
+    ///
+    /// Released clients parse the message up to "s old" to correct their clocks (decision 68).
     #[error(
-        "op_id expired: client timestamp is {age_s} s old (retry window {} s); read the value \
-         to check whether the operation was applied",
+        "op_id expired: client timestamp is {age_s} s old (retry window {} s), so the client's \
+         clock is behind or the retry is too late; read the value to check whether an earlier \
+         attempt was applied",
         RETRY_MS / 1000
     )]
     TooOld {
