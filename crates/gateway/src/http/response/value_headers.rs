@@ -27,9 +27,11 @@ pub(super) fn insert_metadata(value: &Value, headers: &mut HeaderMap) {
     let mut missing = 0u64;
     for (name, text) in &value.meta {
         let name = HeaderName::from_bytes(format!("{META_PREFIX}{name}").as_bytes());
+        // Recipients strip the whitespace around a header value, or reject it.
+        let is_trimmed = text.trim_matches([' ', '\t']) == text;
         // Metadata values are sent as UTF-8, as in requests.
         match (name, HeaderValue::from_bytes(text.as_bytes())) {
-            (Ok(name), Ok(text)) => {
+            (Ok(name), Ok(text)) if is_trimmed => {
                 headers.append(name, text);
             }
             _ => missing += 1,

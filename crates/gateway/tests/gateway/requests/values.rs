@@ -217,6 +217,7 @@ async fn metadata_that_no_header_can_hold_is_left_out() {
                 meta: vec![
                     ("with space".to_owned(), "x".to_owned()),
                     ("name".to_owned(), "two\nlines".to_owned()),
+                    ("padded".to_owned(), " x".to_owned()),
                     ("Fine".to_owned(), "yes".to_owned()),
                 ],
             },
@@ -228,7 +229,7 @@ async fn metadata_that_no_header_can_hold_is_left_out() {
     let get = http.get(KEY).await;
     get.is(200);
     assert_eq!(get.header("content-type"), "application/octet-stream");
-    assert_eq!(get.header("quorate-missing-meta"), "2");
+    assert_eq!(get.header("quorate-missing-meta"), "3");
     assert_eq!(get.header("quorate-meta-fine"), "yes");
     assert_eq!(get.header("quorate-expires"), "9999-12-31T23:59:59.999Z");
     let tag = get.header("etag").to_owned();
