@@ -1,5 +1,6 @@
 //! Tests `quorate lock`.
 
+use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::{Cluster, Process, wait_until};
@@ -137,6 +138,42 @@ fn waiters_are_served_in_arrival_order() {
         waiter.stdout().trim().parse::<u64>().expect("a number")
     });
     assert!(tokens.is_sorted(), "{tokens:?}");
+}
+
+#[test]
+#[ignore = "needs GNU env"]
+fn a_waiter_that_a_signal_ends_leaves_the_queue() {
+    let cluster = start();
+    let is_queued = |client: &Process| {
+        let entry = format!("(pid {})", client.id());
+        cluster.cli(&["get", "locks", "k"]).text().contains(&entry)
+    };
+    let enqueue = |signal_handling: &str, script: &str| {
+        let lock = cluster.command(&["lock", "locks", "k", "--lease", "1h", "--"]);
+        let mut command = Command::new("env");
+        command
+            .env("QUORATE_CONFIG", cluster.client_config())
+            .arg(signal_handling)
+            .arg(lock.get_program())
+            .args(lock.get_args())
+            .args(["sh", "-c", script]);
+        let client = Process::start(&mut command, cluster.dir(), "client");
+        let has_joined = wait_until(WAIT_MAX, || is_queued(&client));
+        assert!(has_joined, "{}", client.log());
+        client
+    };
+    let holder = enqueue("--default-signal", "exec sleep 600");
+    for signal in [Signal::HUP, Signal::QUIT, Signal::USR1] {
+        let mut waiter = enqueue("--default-signal", "true");
+        waiter.signal(signal);
+        assert_eq!(waiter.ended(WAIT_MAX).code(), Some(128 + signal.as_raw()));
+        assert!(wait_until(WAIT_MAX, || !is_queued(&waiter)), "{signal:?}");
+    }
+    // As under `nohup`, neither the waiter nor its command reacts.
+    let mut waiter = enqueue("--ignore-signal=HUP", "kill -HUP $$");
+    waiter.signal(Signal::HUP);
+    holder.signal(Signal::TERM);
+    assert!(waiter.ended(WAIT_MAX).success(), "{}", waiter.log());
 }
 
 #[test]

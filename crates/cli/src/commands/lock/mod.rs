@@ -82,7 +82,17 @@ impl LockArgs {
                 request = request.name(name);
             }
             let mut signals = Signals::default();
-            signals.listen(&[Signal::INT, Signal::TERM])?;
+            // A waiter that one of these signals killed would block the queue for a lease.
+            signals.listen(&[
+                Signal::INT,
+                Signal::QUIT,
+                Signal::TERM,
+                Signal::USR1,
+                Signal::USR2,
+            ])?;
+            if !may_be_ignored(Signal::HUP) {
+                signals.listen(&[Signal::HUP])?;
+            }
             let acquired = tokio::select! {
                 biased;
                 signal = signals.next() => {
@@ -116,12 +126,12 @@ impl LockArgs {
         grace: Duration,
         mut signals: Signals,
     ) -> Result<(), Failure> {
-        signals.listen(&[Signal::QUIT, Signal::USR1, Signal::USR2, Signal::TSTP])?;
+        signals.listen(&[Signal::TSTP])?;
         let child = supervisor::spawn(&self.words, lock.fencing_token())
             .map_err(|error| Failure::io("start the supervisor process", &error))?;
         let pid = Pid::from_child(&child);
-        // Handle SIGHUP only after the spawn. Otherwise, the command would lose the effect of
-        // `nohup`.
+        // Handle an ignored SIGHUP only after the spawn. Otherwise, the command would lose the
+        // effect of `nohup`.
         signals.listen(&[Signal::HUP])?;
         let mut exit = tokio::task::spawn_blocking(move || supervisor::join(child));
         loop {
@@ -171,6 +181,16 @@ fn exit_status_to_result(status: ExitStatus) -> Result<(), Failure> {
     Err(Failure::Exit(code.unwrap_or(1)))
 }
 
+/// Whether this process may ignore `signal`, as under `nohup`. Only Linux tells that it does not.
+fn may_be_ignored(signal: Signal) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))
+        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_none_or(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+}
+
 /// The signals that this process handles.
 #[derive(Default)]
 struct Signals(Vec<(Signal, unix::Signal)>);
@@ -178,6 +198,9 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     fn listen(&mut self, signals: &[Signal]) -> Result<(), Failure> {
         for &signal in signals {
+            if self.0.iter().any(|(handled, _)| *handled == signal) {
+                continue;
+            }
             let stream = unix::signal(SignalKind::from_raw(signal.as_raw()))
                 .map_err(|error| Failure::io("install signal handlers", &error))?;
             self.0.push((signal, stream));
