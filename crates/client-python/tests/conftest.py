@@ -98,6 +98,12 @@ def client(connect: Callable[..., Client], url: str) -> Client:
 
 
 @pytest.fixture
+def urls_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes clients try their URLs in the given order."""
+    monkeypatch.setattr("quorate_client._nodes.shuffled", list)
+
+
+@pytest.fixture
 def key() -> str:
     """A key that no other test uses. So tests can run again on the same cluster."""
     return f"{uuid.uuid4()}"

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import httpx
 import pytest
 import quorate_client
-from quorate_client import Client, Session
+from quorate_client import Client, NoResponseError, ProblemError, Session
 
 # A valid value of each option that is not its default.
 VALUES: dict[str, Any] = {
@@ -167,3 +168,20 @@ def test_only_a_missed_deadline_is_a_timeout(failure: Exception) -> None:
     with pytest.raises(quorate_client.QuorateError) as raised:
         client.bucket("b").put("k", "v")
     assert raised.value.is_timeout == isinstance(failure, httpx.ReadTimeout)
+
+
+def test_a_token_appears_in_no_error(connect: Callable[..., Client], url: str) -> None:
+    # The cluster may accept or reject the token, but it gets the request.
+    with suppress(ProblemError):
+        connect(url, token="secret\n").buckets()
+    for token in ("secret\nsecond line", "secret\0", "secret\u2019"):
+        with pytest.raises(ValueError, match="invalid token") as raised:
+            connect(url, token=token)
+        assert "secret" not in repr(raised.value)
+
+
+@pytest.mark.parametrize("scheme", ["http://", "ftp://", ""])
+def test_a_password_in_a_url_appears_in_no_error(scheme: str) -> None:
+    with pytest.raises((ValueError, NoResponseError), match="127.0.0.1:9") as raised:
+        Client(f"{scheme}ada:secret@127.0.0.1:9", timeout=0.01).buckets()
+    assert "secret" not in repr(raised.value)

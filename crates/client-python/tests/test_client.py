@@ -578,3 +578,36 @@ def test_errors_about_arguments_name_the_blocking_class(url: str) -> None:
             with pytest.raises(TypeError, match="missing 1 required") as raised:
                 call()
             assert "Async" not in str(raised.value)
+
+
+@pytest.mark.parametrize("meta", [{"note": "two\nlines"}, {"a name": "x"}, {"note": " padded "}])
+def test_a_get_returns_metadata_that_no_header_can_hold(
+    client: Client, key: str, meta: dict[str, str]
+) -> None:
+    meta = {**meta, "by": "ada"}
+    put: Any = {"op": "put", "bucket": "client-test", "key": key, "value": "x", "meta": meta}
+    client.batch([put], w="all")
+    for reader in (client, client.in_session(Session())):
+        [value] = reader.bucket("client-test").get(key).siblings
+        assert (value.data, value.meta) == (b"x", meta)
+
+
+def test_a_session_reads_again_if_the_value_changes_before_its_metadata(url: str, key: str) -> None:
+    def put(text: str) -> None:
+        operation: Any = {"op": "put", "bucket": "client-test", "key": key, "value": text}
+        operation["meta"] = {"note": f"{text}\n"}
+        with Client(url) as writer:
+            writer.batch([operation], w="all")
+
+    methods: list[str] = []
+
+    def overwrite_once(request: Any) -> None:
+        methods.append(request.method)
+        if len(methods) == 2:
+            put("second")
+
+    put("first")
+    with Client(url, event_hooks={"request": [overwrite_once]}) as client:
+        [value] = client.in_session(Session()).bucket("client-test").get(key).siblings
+    assert (value.data, value.meta) == (b"second", {"note": "second\n"})
+    assert methods == ["GET", "POST"] * 2

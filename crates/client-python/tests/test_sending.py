@@ -15,6 +15,8 @@ from quorate_client import Client, NoResponseError, ProblemError, _sending
 
 Outcome = Union[httpx.Response, Exception]
 
+pytestmark = pytest.mark.usefixtures("urls_in_order")
+
 
 class Nodes:
     """Nodes that give these responses, and the last of them forever."""

@@ -198,6 +198,7 @@ def cluster(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[Cluster]:
         cluster.port_lock.close()
 
 
+@pytest.mark.usefixtures("urls_in_order")
 def test_a_watch_reports_what_changed_while_its_node_was_killed(
     connect: Connect, cluster: Cluster
 ) -> None:

@@ -35,6 +35,8 @@ def import_client(root):
     subprocess.run(["bash", "-euo", "pipefail", "-c", script, prefix], cwd=root, check=True)
     [packages] = prefix.glob("lib/python*/site-packages")
     sys.path[:0] = [str(packages), str(root / "crates/client-python/src")]
+    # The soak test chooses the order in which a client tries the nodes.
+    importlib.import_module("quorate_client._nodes").shuffled = list
     return importlib.import_module("quorate_client")
 
 

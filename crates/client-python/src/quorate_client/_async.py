@@ -33,6 +33,7 @@ from ._errors import (
 )
 from ._lock import LEASE_DEFAULT_S, AsyncLock
 from ._pool import REQUESTS_MAX, Pool, http_options
+from ._queue import RequestQueue
 from ._requests import (
     BatchOperation,
     BucketProperties,
@@ -51,7 +52,6 @@ from ._requests import (
     duration_ms,
     encode_ttls,
     has_increment,
-    new_op_id,
     path,
 )
 from ._sending import Sender, resolve_urls
@@ -69,6 +69,9 @@ HandleT = TypeVar("HandleT", bound="AsyncCrdtHandle")
 PAGE_KEYS = 1_000
 BATCH_MAX = 1_000
 
+# How often a get in a session reads a value that changes before its metadata has been read.
+METADATA_ATTEMPTS_MAX = 10
+
 # Exponential backoff with full jitter. The cap lets a few dozen clients update one key.
 UPDATE_BACKOFF_INITIAL_S = 0.005
 UPDATE_BACKOFF_MAX_S = 0.1
@@ -81,12 +84,14 @@ class AsyncTransport:
         self._new_http = functools.partial(httpx.AsyncClient, **http_options(options, urls))
         self._new_http()  # Fail early on invalid options.
         self._pools: dict[asyncio.AbstractEventLoop, Pool] = {}
+        # An event loop has only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def pool(self) -> Pool:
         loop = asyncio.get_running_loop()
         pool = self._pools.get(loop)
         if pool is None or pool.process != os.getpid():
-            pool = Pool(self._new_http, asyncio.Semaphore(REQUESTS_MAX))
+            pool = Pool(self._new_http, RequestQueue(REQUESTS_MAX, asyncio.Event))
             # Connections cannot be used any more when their event loop is closed.
             open_loops = {loop: old for loop, old in self._pools.items() if not loop.is_closed()}
             self._pools = {**open_loops, loop: pool}
@@ -96,7 +101,10 @@ class AsyncTransport:
         await asyncio.sleep(seconds)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return asyncio.create_task(work)
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
 
 class BaseClient:
@@ -201,10 +209,35 @@ class AsyncBucket:
         self.name = name
 
     async def get(self, key: str, **options: Unpack[GetOptions]) -> Entry:
-        """Reads the siblings and the causal context of a key."""
+        """Reads the siblings and the causal context of a key.
+
+        Metadata that no HTTP header can hold takes another request, with its own `timeout`.
+        """
         check_options(options, GetOptions)
-        response = await self._send("GET", "keys", key, options)
-        return _values.parse_get(key, response)
+        for _ in range(METADATA_ATTEMPTS_MAX):
+            response = await self._send("GET", "keys", key, options)
+            entry = _values.parse_get(key, response)
+            if "quorate-missing-meta" not in response.headers:
+                return entry
+            complete = await self._get_with_all_metadata(key, options)
+            if not self._client._session:
+                return complete
+            # The session's guarantees hold only for the value that the first request has read.
+            same = [value for value in complete.siblings if value.dot == entry.siblings[0].dot]
+            if same:
+                return Entry(key, same, entry.context)
+        raise ContentionError(f"get failed: '{key}' kept changing while its metadata was read")
+
+    async def _get_with_all_metadata(self, key: str, options: GetOptions) -> Entry:
+        """Reads a key in a batch, whose JSON can hold any metadata. Ignores the session."""
+        sender = self._client._sender
+        get: BatchOperation = {"op": "get", "bucket": self.name, "key": key}
+        reads = _read_options(options, sender.deadline(options))
+        try:
+            [entry] = await BaseClient(sender).batch([get], **reads)
+        except BatchError as error:
+            raise error.errors[0] from None
+        return entry if entry else _values.absent(key)
 
     async def get_json(
         self,
@@ -614,12 +647,12 @@ class AsyncCrdtHandle:
             raise ValueError("retry=True requires the op_id of the first attempt")
         params: dict[str, Any] = {**options}
         document = {**operation, **_pop_options(params, "context", "op_id", "retry")}
-        if has_increment(document):
-            document.setdefault("op_id", new_op_id())
-        headers = _preconditions(params)
-        response = await self._bucket._send(
-            "POST", "crdt", self._key, params, headers=headers, json=document
-        )
+        parts = {
+            "headers": _preconditions(params),
+            "json": document,
+            "generates_op_id": has_increment(document) and "op_id" not in document,
+        }
+        response = await self._bucket._send("POST", "crdt", self._key, params, **parts)
         return _values.parse_update(response)
 
 

@@ -77,7 +77,7 @@ class SiblingsError(QuorateError):
 
 
 class ContentionError(QuorateError):
-    """An update was not applied, because it conflicted with other writes until the timeout."""
+    """Every attempt of a request conflicted with another write. An update was not applied."""
 
     is_retryable = True
 

@@ -13,7 +13,6 @@ import os
 import random
 import secrets
 import socket
-import threading
 import time
 import weakref
 from contextlib import suppress
@@ -62,30 +61,27 @@ class Timestamp:
 
 
 class Lease:
-    """The holder's view of a lease."""
+    """The holder's view of a lease. It has no mutex, which an exception could leave locked."""
 
     def __init__(self, usable_s: float, sent_at: Timestamp) -> None:
         self._usable_s = usable_s
-        # When the last confirmed request was sent. `None` once the lease has ended.
-        self._start: Timestamp | None = sent_at
-        self._mutex = threading.RLock()
+        # When the last confirmed request was sent.
+        self._start = sent_at
+        self._has_ended = False
 
     def remaining_s(self) -> float:
-        with self._mutex:
-            left_s = self._usable_s - self._start.elapsed_s() if self._start else 0.0
-            if left_s <= 0:
-                self._start = None
-            return max(left_s, 0.0)
+        left_s = self._usable_s - self._start.elapsed_s()
+        if left_s <= 0:
+            self.end()
+        return 0.0 if self._has_ended else left_s
 
     def extend(self, sent_at: Timestamp) -> None:
         """Does nothing if the lease has ended."""
-        with self._mutex:
-            if self.remaining_s() and self._start:
-                self._start = sent_at
+        if self.remaining_s():
+            self._start = sent_at
 
     def end(self) -> None:
-        with self._mutex:
-            self._start = None
+        self._has_ended = True
 
 
 class LockAcquisition:
@@ -102,17 +98,7 @@ class LockAcquisition:
         self._name = f"{socket.gethostname():.64} (pid {os.getpid()})" if name is None else name
 
     async def acquire(self, timeout_s: float) -> tuple[int, Lease]:
-        """Returns the fencing token and the lease. Leaves the queue on failure or cancellation."""
-        try:
-            return await self._acquire(timeout_s)
-        except (QuorateError, asyncio.CancelledError, KeyboardInterrupt, SystemExit) as error:
-            if timeout_s or not isinstance(error, QuorateError) or error.is_outcome_unknown:
-                # If this fails, other clients wait for one lease.
-                with suppress(QuorateError):
-                    await self._send("DELETE")
-            raise
-
-    async def _acquire(self, timeout_s: float) -> tuple[int, Lease]:
+        """Returns the fencing token and the lease. After an exception, call `abandon`."""
         deadline = time.monotonic() + timeout_s
         while True:
             left_s = max(deadline - time.monotonic(), 0.001) if timeout_s else 0.0
@@ -176,6 +162,37 @@ class LockAcquisition:
                     raise
             await self._back_off()
 
+    async def abandon(self, may_be_in_flight: bool) -> None:
+        """Leaves the queue, or releases the lock. If this fails, others wait for one lease.
+
+        An acquisition that is in flight may arrive after the release, which is then repeated.
+        """
+        try:
+            with suppress(QuorateError):
+                if await self._send_as_holder("DELETE"):
+                    return
+        except BaseException:
+            self.release_in_background()
+            raise
+        if may_be_in_flight:
+            self.release_in_background()
+
+    def release_in_background(self) -> None:
+        """Repeats the release with exponential backoff, until it has found the acquisition."""
+
+        async def release() -> None:
+            backoff_s = BACKOFF_S
+            while backoff_s < RELEASE_TIMEOUT_S:
+                await self._transport.sleep(backoff_s)
+                with suppress(Exception):
+                    if await self._send_as_holder("DELETE"):
+                        return
+                backoff_s *= 2
+
+        # No thread or task can start while the interpreter or the event loop shuts down.
+        with suppress(RuntimeError):
+            self._transport.spawn(release())
+
     async def _send_as_holder(self, method: str) -> bool:
         """Sends a renewal or a release. Returns whether this client still held the lock."""
         try:
@@ -233,18 +250,31 @@ class AsyncLock:
         """Waits for the lock. Waiters get it in arrival order.
 
         After the timeout, this raises `LockedError`, or the error of the last attempt if that has
-        failed. A timeout or cancellation leaves the queue. Raises `ValueError` if the name is
+        failed. Any exception leaves the queue. Raises `ValueError` if the name is
         invalid, the bucket is not linearizable, or the key has another kind of value. Raises
         `BucketNotFoundError` if the bucket does not exist.
         """
         if self._holding:
             raise RuntimeError(f"lock '{self._key}' is already held; locks are not reentrant")
         claim = LockAcquisition(self._bucket, self._key, self._lease_s, self._name)
-        token, lease = await claim.acquire(self._timeout_s)
-        renewal = self._bucket._client._sender.transport.spawn(claim.keep_renewing(lease))
-        self._holding = HeldLock(claim, token, lease, renewal)
-        # Renewal stops if the lock is garbage-collected.
-        self._end_lease = weakref.finalize(self, lease.end)
+        lease: Lease | None = None
+        try:
+            token, lease = await claim.acquire(self._timeout_s)
+            # Renewal stops if the lock is garbage-collected.
+            self._end_lease = weakref.finalize(self, lease.end)
+            renewal = self._bucket._client._sender.transport.spawn(claim.keep_renewing(lease))
+            self._holding = HeldLock(claim, token, lease, renewal)
+        except BaseException as error:
+            if lease:
+                lease.end()
+            self._holding = None
+            # The `ValueError` for a wrong bucket, key or name is caused by a rejection.
+            cause = error.__cause__ if isinstance(error, ValueError) else error
+            is_rejected = isinstance(cause, QuorateError) and not cause.is_outcome_unknown
+            # A single attempt does not join the queue, and a closed coroutine cannot await.
+            if (self._timeout_s or not is_rejected) and not isinstance(error, GeneratorExit):
+                await claim.abandon(may_be_in_flight=not is_rejected)
+            raise
 
     @property
     def fencing_token(self) -> int:
@@ -271,12 +301,21 @@ class AsyncLock:
         Raises `LockLostError` if this client no longer holds the lock. After any other error, other
         clients wait for at most one lease.
         """
-        holding, self._holding = self._acquired(), None
-        self._end_lease()
-        if holding.renewal:
-            holding.renewal.cancel()
-            await asyncio.wait([holding.renewal])
-        await holding.claim.release()
+        holding = self._acquired()
+        try:
+            self._end_lease()
+            self._holding = None
+            if holding.renewal:
+                holding.renewal.cancel()
+                await asyncio.wait([holding.renewal])
+            await holding.claim.release()
+        except QuorateError:
+            raise
+        except BaseException:
+            holding.lease.end()
+            self._holding = None
+            holding.claim.release_in_background()
+            raise
 
     def _acquired(self) -> HeldLock:
         if self._holding is None:

@@ -1,19 +1,19 @@
-"""The connection pool and its concurrency limit."""
+"""The connection pool."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from ipaddress import ip_address
 from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import httpx
+
+from ._queue import RequestQueue
 
 # The maximum number of in-flight requests per client. Queueing does not count towards the timeout.
 REQUESTS_MAX = 100
@@ -28,11 +28,9 @@ class Pool:
     request, so 1,000 concurrent requests would take minutes.
     """
 
-    def __init__(
-        self, new_http: Callable[[], Any], semaphore: AbstractAsyncContextManager[Any]
-    ) -> None:
+    def __init__(self, new_http: Callable[[], Any], queue: RequestQueue) -> None:
         """`new_http` creates an `httpx.AsyncClient`, or a blocking one with the same methods."""
-        self.semaphore = semaphore
+        self.queue = queue
         """Limits the in-flight requests to `REQUESTS_MAX`."""
         self.process = os.getpid()
         self.new_http = new_http
@@ -40,17 +38,27 @@ class Pool:
         """Idle `httpx` clients with the time of their last use, oldest first."""
 
     async def send(self, method: str, url: str, **parts: Any) -> httpx.Response:
-        """Sends a request, and reads the complete response."""
+        """Sends a request, and reads the complete response.
+
+        An interruption can leave an `httpx` client in any state, so it is not used again. `httpx`
+        closes the interrupted connection, and the garbage collector any others. Closing the client
+        would also close a `transport` that the caller has passed, and that other requests use.
+        """
         try:
             http, _ = self._idle.pop()
         except IndexError:
             http = self.new_http()
         try:
             response: httpx.Response = await http.request(method, url, **parts)
-            return response
-        finally:
-            self._idle.append((http, time.monotonic()))
-            await self._close_one(IDLE_MAX_S)
+        except httpx.TransportError:
+            await self._put_back(http)
+            raise
+        await self._put_back(http)
+        return response
+
+    async def _put_back(self, http: Any) -> None:
+        self._idle.append((http, time.monotonic()))
+        await self._close_one(IDLE_MAX_S)
 
     async def close(self) -> None:
         """Closes the unused connections. A later request opens new ones."""
@@ -83,16 +91,6 @@ class Transport(Protocol):
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Runs a coroutine in the background. Returns its task, unless it runs in a thread."""
-
-
-class BlockingSemaphore(threading.Semaphore):
-    """A thread semaphore that supports `async with`."""
-
-    async def __aenter__(self) -> None:
-        self.acquire()
-
-    async def __aexit__(self, *_: object) -> None:
-        self.release()
 
 
 def http_options(given: Mapping[str, Any], urls: Sequence[str]) -> dict[str, Any]:

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import re
-import secrets
-import time
-import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -167,6 +164,8 @@ class Request:
     """For a long poll: how long the node may wait, in addition to the timeout."""
     session: SessionTokens | None = None
     """The key's session tokens, if the request belongs to a session."""
+    generates_op_id: bool = False
+    """Whether the sender adds an `op_id` to `json`."""
 
     @property
     def kind(self) -> tuple[str, int]:
@@ -190,6 +189,9 @@ class Request:
             return False
         has_condition = self.headers.keys() & {"If-Match", "If-None-Match"}
         return _only_increments(self.json) and not has_condition
+
+    def with_op_id(self, op_id: str) -> Request:
+        return replace(self, json={**(self.json or {}), "op_id": op_id})
 
     def as_retry(self) -> Request:
         """The request to send after an unknown outcome."""
@@ -296,15 +298,3 @@ def duration_ms(text: Any) -> Any:
     if not (isinstance(text, str) and re.fullmatch(r"(\d+(ms|s|m|h|d))+", text)):
         return text
     return sum(int(count) * units[unit] for count, unit in re.findall(r"(\d+)([a-z]+)", text))
-
-
-def new_op_id() -> str:
-    """Generates a UUIDv7, whose timestamp lets the server reject late retries.
-
-    IDs are random because a sequence would repeat in forked processes.
-    """
-    time_ms = time.time_ns() // 1_000_000
-    random = secrets.randbits(74)
-    return str(
-        uuid.UUID(int=time_ms << 80 | 7 << 76 | random >> 62 << 64 | 2 << 62 | random % 2**62)
-    )

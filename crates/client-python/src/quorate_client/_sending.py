@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,8 @@ import httpx
 
 from . import _cluster
 from ._errors import NoResponseError, ProblemError, QuorateError, lacks_primary, problem
+from ._nodes import NodeSelector
+from ._op_id import OpIdGenerator
 from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
 
@@ -37,6 +40,8 @@ BACKOFF_MAX_S = 1.0
 # The retry budget, a token bucket with the same limits as in the Rust client.
 RETRIES_PER_REQUEST = 0.2
 RETRIES_BURST = 1_000.0
+# How often one request replaces an expired operation id. Once is enough if the nodes' clocks agree.
+OP_ID_REPLACEMENTS_MAX = 3
 
 # The connection failed before the request was sent.
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
@@ -54,10 +59,9 @@ class Sender:
     ) -> None:
         self.transport = transport
         self.timeout_s = TIMEOUT_DEFAULT_S if timeout is None else seconds(timeout)
-        self._urls = urls
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        # The index of the current node. It changes only on failure.
-        self._node = 0
+        self._nodes = NodeSelector(urls)
+        self._headers = _authorization(token)
+        self._op_ids = OpIdGenerator()
         self._retries_left = RETRIES_BURST
         # The mean latency per route.
         self._latency_s: dict[tuple[str, int], float] = {}
@@ -78,8 +82,7 @@ class Sender:
         # Lock waiters must not fill the pool, which would block the holder's renewals.
         if request.wait_s:
             return await self._send(pool, request)
-        async with pool.semaphore:
-            return await self._send(pool, request)
+        return await pool.queue.run(lambda: self._send(pool, request))
 
     async def _send(self, pool: Pool, request: Request) -> httpx.Response:
         deadline = self.deadline(request.params)
@@ -93,20 +96,38 @@ class Sender:
         # The nodes to which the last connection failed.
         unreachable: set[int] = set()
         attempts = 0
+        op_id = self._op_ids.generate() if request.generates_op_id else None
+        replacements_left = OP_ID_REPLACEMENTS_MAX
         while True:
-            node = self._node
+            if op_id:
+                request = request.with_op_id(op_id)
+            node = self._nodes.current()
             attempts += 1
             # The backoff may end after the deadline.
             left_s = max(deadline - time.monotonic(), 0.001)
             limit_s = left_s + request.wait_s + GRACE_PERIOD_S
             limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
-            if len(self._urls) > 1 and self._retries_left >= 1 and attempt_timeout_s < left_s:
+            if self._nodes.count > 1 and self._retries_left >= 1 and attempt_timeout_s < left_s:
                 limits.connect = attempt_timeout_s
                 if request.is_idempotent:
                     limits.read = attempt_timeout_s
+                    # The id of an abandoned attempt cannot be replaced if it turns out to be wrong.
+                    if op_id and replacements_left and not self._op_ids.is_verified:
+                        limits.read = max(attempt_timeout_s, left_s / 2)
             try:
-                return await self._attempt(pool, self._urls[node], request, left_s, limits)
+                response = await self._attempt(pool, node, request, left_s, limits)
+                if op_id:
+                    self._op_ids.is_verified = True
+                return response
             except (NoResponseError, ProblemError) as error:
+                has_expired = op_id and self._op_ids.correct(op_id, error)
+                if has_expired and replacements_left and time.monotonic() < deadline:
+                    op_id = self._op_ids.generate()
+                    replacements_left -= 1
+                    continue
+                if _may_have_applied(error):
+                    # The increment would count twice with another id.
+                    replacements_left = 0
                 rejection = error if isinstance(error, ProblemError) else rejection
                 if isinstance(error.__cause__, NOT_SENT):
                     unreachable.add(node)
@@ -115,15 +136,16 @@ class Sender:
                 unknown = error if error.is_outcome_unknown else unknown
                 if not _should_retry(error):
                     raise unknown or error
-                if rejection and not unknown and len(unreachable) == len(self._urls) - 1 > 0:
+                if rejection and not unknown and len(unreachable) == self._nodes.count - 1 > 0:
                     # The next request starts at the only reachable node.
-                    [self._node] = set(range(len(self._urls))) - unreachable
+                    [reachable] = set(range(self._nodes.count)) - unreachable
+                    self._nodes.select(reachable)
                     raise rejection
-                self._node = (node + 1) % len(self._urls)
+                self._nodes.on_failure(node)
                 backoff = random.uniform(0, backoff_max)
                 is_safe = unknown is None or request.is_idempotent
                 has_time = time.monotonic() + backoff < deadline
-                has_no_primary = attempts >= len(self._urls) and lacks_primary(rejection)
+                has_no_primary = attempts >= self._nodes.count and lacks_primary(rejection)
                 may_wait = has_time and (request.waits_for_primary or not has_no_primary)
                 if not (is_safe and may_wait and self._retries_left >= 1):
                     raise unknown or rejection or error
@@ -135,8 +157,9 @@ class Sender:
             attempt_timeout_s *= 2
 
     async def _attempt(
-        self, pool: Pool, url: str, request: Request, left_s: float, limits: httpx.Timeout
+        self, pool: Pool, node: int, request: Request, left_s: float, limits: httpx.Timeout
     ) -> httpx.Response:
+        url = self._nodes.url(node)
         params = {name: value for name, value in request.params.items() if value is not None}
         params.pop("timeout", None)
         if request.takes_timeout:
@@ -162,6 +185,11 @@ class Sender:
             error = no_response(url, is_unknown, str(failure) or type(failure).__name__)
             error.is_timeout = isinstance(failure, httpx.TimeoutException)
             raise error from failure
+        except BaseException:
+            if not request.wait_s:
+                self._nodes.on_interruption(node, started)
+            raise
+        self._nodes.on_response(node)
         if not request.wait_s:
             elapsed_s = time.monotonic() - started
             mean_s = self._latency_s.get(request.kind, elapsed_s)
@@ -182,7 +210,7 @@ class Sender:
 
         Streams are long-lived, so they do not count towards the pool's concurrency limit.
         """
-        url = self._urls[(self._node + failures) % len(self._urls)]
+        url = self._nodes.url(self._nodes.current() + failures)
         http = self.transport.pool().new_http()
         connection.push_async_callback(http.aclose)
         headers = {**self._headers, "Accept": "text/event-stream", "Last-Event-ID": last_id}
@@ -195,7 +223,7 @@ class Sender:
             await response.aread()
             _raise_for_problem(response, is_write=False)
             raise QuorateError(
-                f"no event stream from {url}; watches require Quorate 0.2.0 or newer"
+                f"no event stream from {_redact(url)}; watches require Quorate 0.2.0 or newer"
             )
         return response
 
@@ -211,7 +239,7 @@ def _validate_url(url: str) -> str:
             f"node URL must be str, not {type(url).__name__}; use "
             "Client('http://node-1:8080', 'http://node-2:8080')"
         )
-    text = str(url)
+    text = _redact(str(url))
     scheme, _, address = text.rpartition("://")
     if not address or address.startswith(("/", ".", "~")) or address.endswith(".toml"):
         raise ValueError(
@@ -222,12 +250,33 @@ def _validate_url(url: str) -> str:
         raise ValueError(
             f"invalid node URL '{text}': scheme must be http(s); use 'http://{address}'"
         )
-    return text.rstrip("/")
+    return str(url).rstrip("/")
+
+
+def _redact(url: str) -> str:
+    """Removes the user name and password from a URL, which may be invalid."""
+    return re.sub(r"^(\w+://)?.*@", r"\1", url, flags=re.DOTALL)
+
+
+def _authorization(token: str | None) -> dict[str, str]:
+    """The header for a token. Validates it, because `httpx` puts invalid headers into errors."""
+    # A token from a file usually ends with a newline.
+    token = (token or "").strip()
+    if not re.fullmatch(r"[ -~]*", token):
+        raise ValueError("invalid token: it has a control character or a non-ASCII character")
+    return {"Authorization": f"Bearer {token}"} if token else {}
 
 
 def no_response(url: str, is_outcome_unknown: bool, reason: str) -> NoResponseError:
     outcome = "outcome unknown" if is_outcome_unknown else "not applied"
-    return NoResponseError(f"no response from {url} ({outcome}): {reason}", is_outcome_unknown)
+    text = f"no response from {_redact(url)} ({outcome}): {reason}"
+    return NoResponseError(text, is_outcome_unknown)
+
+
+def _may_have_applied(error: QuorateError) -> bool:
+    """Whether a node may have applied the attempt. A proxy's rejection does not rule that out."""
+    is_from_proxy = isinstance(error, ProblemError) and not error.kind
+    return error.is_outcome_unknown or is_from_proxy
 
 
 def _should_retry(error: QuorateError) -> bool:

@@ -10,7 +10,7 @@ import threading
 import time
 import types
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import httpx
@@ -26,7 +26,8 @@ from ._async import (
     BaseClient,
 )
 from ._lock import LEASE_DEFAULT_S, AsyncLock
-from ._pool import REQUESTS_MAX, BlockingSemaphore, Pool, http_options
+from ._pool import REQUESTS_MAX, Pool, http_options
+from ._queue import BlockingWakeup, RequestQueue
 from ._requests import BucketProperties, Timeout
 from ._sending import Sender, resolve_urls
 from ._session import Session
@@ -64,6 +65,7 @@ class BlockingHttp:
     def __init__(self, **options: Any) -> None:
         self._http = httpx.Client(**options)
         self.build_request = self._http.build_request
+        _remove_pool_mutexes(self._http, options)
 
     async def request(self, method: str, url: str, **parts: Any) -> httpx.Response:
         return self._http.request(method, url, **parts)
@@ -77,6 +79,20 @@ class BlockingHttp:
         self._http.close()
 
 
+def _remove_pool_mutexes(http: httpx.Client, options: Mapping[str, Any]) -> None:
+    """Removes the mutexes of the connection pools that `httpx` has created for one client.
+
+    An exception from a signal handler can leave such a mutex locked, and `httpcore` then deadlocks
+    in its own cleanup. No mutex is needed, because one request at a time uses the client. The
+    attributes are private, so they may be missing.
+    """
+    shared = [options.get("transport"), *(options.get("mounts") or {}).values()]
+    for transport in [getattr(http, "_transport", None), *getattr(http, "_mounts", {}).values()]:
+        pool = getattr(transport, "_pool", None)
+        if pool is not None and transport not in shared:
+            pool._optional_thread_lock = nullcontext()
+
+
 class BlockingTransport:
     """Blocks the calling thread, so coroutines complete without suspending."""
 
@@ -86,7 +102,7 @@ class BlockingTransport:
         self._pool = self._new_pool()
 
     def _new_pool(self) -> Pool:
-        return Pool(self._new_http, BlockingSemaphore(REQUESTS_MAX))
+        return Pool(self._new_http, RequestQueue(REQUESTS_MAX, BlockingWakeup))
 
     def pool(self) -> Pool:
         if self._pool.process != os.getpid():
@@ -169,7 +185,7 @@ class Client:
         timeout: Timeout | None = None,
         **http: Any,
     ) -> None:
-        """Creates a client that fails over between the nodes at `urls`.
+        """Creates a client that uses a random one of `urls`, and fails over to the others.
 
         Without URLs, it uses the `client.toml` in `QUORATE_CONFIG`, or the current user's `quorate
         dev` cluster.

@@ -71,10 +71,16 @@ class AsyncWatch(Generic[T]):
             )
         while not self._is_closed:
             keys, last_id = await updates.__anext__()
+            changes = {
+                key: now for key, now in keys.items() if now != self._entries.get(key, absent(key))
+            }
+            # In this order, an interruption never makes the watch forget an existing key.
+            for key, now in changes.items():
+                if now:
+                    self._entries[key] = now
+                else:
+                    self._entries.pop(key, None)
             self._last_id = last_id or self._last_id
-            before = {key: self._entries.pop(key, absent(key)) for key in keys}
-            changes = {key: now for key, now in keys.items() if now != before[key]}
-            self._entries.update({key: now for key, now in keys.items() if now})
             if changes or not self._has_started:
                 self._has_started = True
                 return changes

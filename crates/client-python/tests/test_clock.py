@@ -1,0 +1,132 @@
+"""Increments by a client whose clock is wrong."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from collections.abc import Callable
+from typing import Any
+
+import httpx
+import pytest
+from quorate_client import Client, Counter, ProblemError, QuorateError, _op_id
+
+SetClock = Callable[[int], None]
+YEAR_S = 365 * 86_400
+
+
+@pytest.fixture
+def set_clock(monkeypatch: pytest.MonkeyPatch) -> SetClock:
+    """Puts the wall clock this many seconds ahead."""
+    time_ns = time.time_ns
+    return lambda ahead_s: monkeypatch.setattr("time.time_ns", lambda: time_ns() + ahead_s * 10**9)
+
+
+class Increments:
+    """A counter of the cluster. `faults` replace the next responses, unless they are `None`."""
+
+    def __init__(self, url: str, key: str, *faults: Callable[[httpx.Response], Any] | None) -> None:
+        self.ids: list[str] = []
+        self._faults = list(faults)
+        client = Client(url, timeout=30, event_hooks={"response": [self._on_response]})
+        bucket = client.bucket("client-test-counters").ensure(kind="counter")
+        self.counter: Counter = bucket.counter(key)
+
+    def _on_response(self, response: httpx.Response) -> None:
+        if response.request.method == "POST":
+            self.ids.append(json.loads(response.request.content)["op_id"])
+            if self._faults and (fault := self._faults.pop(0)):
+                fault(response)
+
+    def letters(self) -> str:
+        """The ids of the attempts so far: `aab` means that the third had a new id."""
+        distinct = list(dict.fromkeys(self.ids))
+        return "".join(chr(ord("a") + distinct.index(op_id)) for op_id in self.ids)
+
+
+def lose(_: httpx.Response) -> None:
+    raise httpx.ReadError("the response is lost")
+
+
+def replace_at_proxy(response: httpx.Response) -> None:
+    response.status_code = 503
+    response.headers["Content-Type"] = "text/plain"
+
+
+@pytest.mark.parametrize("ahead_s", [-65, -3_600, -100 * YEAR_S, 3_600, 10_000 * YEAR_S])
+def test_a_wrong_clock_fails_no_increment(
+    client: Client, key: str, set_clock: SetClock, ahead_s: int
+) -> None:
+    counter = client.bucket("client-test-counters").ensure(kind="counter").counter(key)
+    fields = client.bucket("client-test-watched-maps").ensure(kind="map").map(key)
+    set_clock(ahead_s)
+    assert [counter.incr(max=5, ttl_if_new=60), counter.incr(ttl=60)] == [1, 2]
+    assert fields.counter("visits").incr() == 1
+
+
+def test_later_ids_have_the_time_of_the_cluster(
+    url: str, key: str, set_clock: SetClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    increments = Increments(url, key)
+    for ahead_s in (-3_600, -7_200, 0):
+        set_clock(ahead_s)
+        increments.counter.incr()
+        assert abs((uuid.UUID(increments.ids[-1]).int >> 80) / 1_000 - time.time()) < 60
+    assert increments.letters() == "abcd"
+    # The node's clock may have been the wrong one, so the correction does not last forever.
+    monkeypatch.setattr(_op_id, "CORRECTION_LIFETIME_S", 0.0)
+    increments.counter.incr()
+    set_clock(-3_600)
+    with pytest.raises(ProblemError, match="op_id expired"):
+        increments.counter.incr()
+    assert increments.letters() == "abcde" + "fghi"
+
+
+def test_a_retry_has_the_id_that_replaced_the_first(
+    url: str, key: str, set_clock: SetClock
+) -> None:
+    increments = Increments(url, key, None, lose)
+    set_clock(-3_600)
+    assert increments.counter.incr() == 1
+    assert increments.letters() == "abb"
+
+
+@pytest.mark.parametrize("fault", [lose, replace_at_proxy])
+def test_an_id_that_may_have_been_applied_is_not_replaced(
+    url: str, key: str, set_clock: SetClock, fault: Any
+) -> None:
+    increments = Increments(url, key, fault)
+    set_clock(-3_600)
+    with pytest.raises(QuorateError) as raised:
+        increments.counter.incr()
+    assert raised.value.is_outcome_unknown or fault is not lose
+    # The rejection has corrected the clock all the same.
+    assert increments.counter.incr() == 1
+    assert increments.letters() == "aab"
+
+
+def test_a_callers_id_is_not_replaced(url: str, key: str) -> None:
+    increments = Increments(url, key)
+    from_2024 = "0190f3a2-7b1c-7def-8123-456789abcdef"
+    with pytest.raises(ProblemError, match="the client's clock is behind"):
+        increments.counter.incr(op_id=from_2024)
+    assert increments.ids == [from_2024]
+
+
+def test_a_slow_rejection_is_awaited_until_the_clock_is_verified(
+    url: str, key: str, set_clock: SetClock
+) -> None:
+    timeouts_s: list[float] = []
+
+    def take_ten_seconds(response: httpx.Response) -> None:
+        timeouts_s.append(response.request.extensions["timeout"]["read"])
+        if response.status_code == 422 and timeouts_s[-1] < 10:
+            raise httpx.ReadTimeout("timed out")
+
+    Client(url).bucket("client-test-counters").ensure(kind="counter")
+    client = Client(url, url, timeout=300, event_hooks={"response": [take_ten_seconds]})
+    counter = client.bucket("client-test-counters").counter(key)
+    set_clock(-65)
+    assert counter.incr() == 1
+    assert timeouts_s[0] > 100 > timeouts_s[1]
