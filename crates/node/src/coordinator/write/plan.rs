@@ -119,7 +119,9 @@ impl KeyWritePlan {
     /// the local replica was behind. The addition would then never expire (rule R16).
     fn may_miss_first_ttl(&self, cx: &mut NodeContext) -> bool {
         let vnode = self.target.vnode;
-        self.target.policy.values.has_items
+        let kind = self.target.policy.values;
+        kind.has_items
+            && !kind.has_commands
             && self.plan.write.adds()
             && cx.may_be_behind(vnode)
             && cx

@@ -43,7 +43,7 @@ impl KeyMutation {
         let Some(read) = &self.read else {
             return false;
         };
-        // An addition takes only the TTL from this read, and its response depends on nothing else.
+        // An addition takes only the TTL from this read. The replicas that sent it have the rest.
         if self.expiry_read == ExpiryReadState::FoundFirstTtl {
             return false;
         }
