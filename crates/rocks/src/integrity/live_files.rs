@@ -9,7 +9,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rocksdb::DB;
+use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use super::framing::HEADER_BYTES;
 use crate::directory::{OpenError, io_error};
@@ -31,6 +31,8 @@ pub(crate) struct LiveFiles {
     opened: File,
     manifest: Option<(PathBuf, Tail)>,
     wals: BTreeMap<PathBuf, Tail>,
+    /// The latest sequence number when the newest WAL file last proved to receive the writes.
+    probed_sequence: u64,
     /// The remainder of the current pass over the table and blob files.
     unchecked: Vec<DataFile>,
     checks_since_pass: u32,
@@ -43,6 +45,7 @@ impl LiveFiles {
             opened: File::open(path).map_err(io_error("open", path))?,
             manifest: None,
             wals: BTreeMap::new(),
+            probed_sequence: db.latest_sequence_number(),
             unchecked: Vec::new(),
             checks_since_pass: 0,
         };
@@ -56,7 +59,7 @@ impl LiveFiles {
     /// Checks that all data would survive a restart, and repairs the WAL if necessary.
     ///
     /// # Errors
-    /// A description of the damage, with a recovery hint.
+    /// A description of the damage, with a recovery hint, or the reason why a write failed.
     pub(crate) fn check(&mut self, db: &DB) -> Result<(), String> {
         // Ignore I/O errors, which may be transient. If they persist, a write reports them.
         if let Ok(Some(damage)) = self.find_irreparable_damage(db) {
@@ -66,7 +69,11 @@ impl LiveFiles {
                  and restart to rebuild from other replicas"
             ));
         }
-        if let Ok(Some(wal)) = self.find_damaged_wal(db) {
+        let stale_wal = self
+            .find_stale_wal(db)
+            .map_err(rocksdb::Error::into_string)?;
+        let damaged_wal = self.find_damaged_wal(db).unwrap_or(None);
+        if let Some(wal) = damaged_wal.or(stale_wal) {
             flush_all(db).map_err(rocksdb::Error::into_string)?;
             tracing::error!(
                 file = %wal.display(),
@@ -130,6 +137,30 @@ impl LiveFiles {
         Ok(suspects.pop().map(|(_, damage)| damage))
     }
 
+    /// Returns the newest WAL file if RocksDB's writes do not reach it. This detects a file that
+    /// was deleted or replaced before any check had seen it. An idle database is not written to.
+    fn find_stale_wal(&mut self, db: &DB) -> Result<Option<PathBuf>, rocksdb::Error> {
+        let sequence = db.latest_sequence_number();
+        if sequence == self.probed_sequence {
+            return Ok(None);
+        }
+        let Ok(Some(before)) = newest_wal(db.path()) else {
+            return Ok(None);
+        };
+        // An empty batch extends the WAL, but takes no sequence number.
+        let mut options = WriteOptions::default();
+        options.set_no_slowdown(true);
+        match db.write_opt(WriteBatch::default(), &options) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => return Ok(None),
+            result => result?,
+        }
+        let Ok(Some(after)) = newest_wal(db.path()) else {
+            return Ok(None);
+        };
+        self.probed_sequence = sequence;
+        Ok((after == before).then_some(after.path))
+    }
+
     /// Returns a damaged WAL file that recovery would need.
     fn find_damaged_wal(&mut self, db: &DB) -> io::Result<Option<PathBuf>> {
         for wal in files::list(db.path(), "log")? {
@@ -147,6 +178,20 @@ impl LiveFiles {
         }
         Ok(None)
     }
+}
+
+#[derive(PartialEq, Eq, Debug)]
+struct WalFile {
+    path: PathBuf,
+    bytes: u64,
+}
+
+fn newest_wal(dir: &Path) -> io::Result<Option<WalFile>> {
+    let Some(path) = files::list(dir, "log")?.pop() else {
+        return Ok(None);
+    };
+    let bytes = path.metadata()?.len();
+    Ok(Some(WalFile { path, bytes }))
 }
 
 /// The last bytes of an append-only file. Its length would not reveal a truncation, because the

@@ -203,7 +203,7 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-fn copy(dir: &Path) -> TempDir {
+pub(crate) fn copy(dir: &Path) -> TempDir {
     let copy = tempdir().unwrap();
     fs::create_dir(copy.path().join("db")).unwrap();
     for file in find(dir, "") {
@@ -392,6 +392,50 @@ fn wal_replaced_by_a_copy_is_repaired() {
     writer.write(2).unwrap();
     writer.tick(1).unwrap();
     writer.write(2).unwrap();
+    assert_eq!(writer.crash_image().open_after(|_| ()), Outcome::Intact);
+}
+
+/// Each rescue flush starts a WAL file that no check has seen yet.
+#[test]
+fn repeated_log_rotation_is_repaired() {
+    let rotations: [fn(&Path); 3] = [
+        |wal| {
+            fs::rename(wal, wal.with_extension("old")).unwrap();
+            File::create(wal).unwrap();
+        },
+        |wal| edit(wal).set_len(0).unwrap(),
+        replace_by_copy,
+    ];
+    for (index, rotate) in rotations.into_iter().enumerate() {
+        let mut writer = Writer::new(Durability::Fsync);
+        for _ in 0..2 {
+            writer.write(2).unwrap();
+            rotate(&newest(writer.dir.path(), ".log"));
+            writer.write(2).unwrap();
+            writer.tick(1).unwrap();
+        }
+        let outcome = writer.crash_image().open_after(|_| ());
+        assert_eq!(outcome, Outcome::Intact, "rotation {index}");
+    }
+}
+
+#[test]
+fn wal_deleted_before_its_first_check_is_repaired() {
+    let mut writer = Writer::partly_flushed();
+    inject(writer.dir.path(), "newest WAL file", "deleted");
+    writer.tick(1).unwrap();
+    assert_eq!(writer.crash_image().open_after(|_| ()), Outcome::Intact);
+}
+
+#[test]
+fn checks_of_an_intact_wal_cause_no_flush() {
+    let mut writer = Writer::new(Durability::Fsync);
+    let wal = newest(writer.dir.path(), ".log");
+    writer.tick(1).unwrap();
+    let idle_bytes = length(&wal);
+    writer.tick(2).unwrap();
+    assert_eq!(length(&wal), idle_bytes);
+    assert_eq!(newest(writer.dir.path(), ".log"), wal);
     assert_eq!(writer.crash_image().open_after(|_| ()), Outcome::Intact);
 }
 
