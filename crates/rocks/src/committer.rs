@@ -63,7 +63,7 @@ pub(crate) trait Log: Send + 'static {
     fn check_files(&mut self) -> Result<(), String>;
 
     /// Starts reclaiming the space of deleted and overwritten entries.
-    fn free_space(&mut self, disk: DiskSpace);
+    fn free_space(&mut self, disk: DiskSpace) -> Result<(), String>;
 
     /// Flushes the database after its last write was synced.
     fn close(&mut self);
@@ -82,6 +82,8 @@ struct Inbox {
     /// a system call.
     idle: bool,
     closing: bool,
+    /// Whether a write of another thread has failed. Closing then neither syncs nor flushes.
+    aborted: bool,
     /// Whether the committer has ended. Later batches are discarded.
     ended: bool,
 }
@@ -160,6 +162,15 @@ impl Committer {
         self.thread.is_none()
     }
 
+    /// Ends the thread after a write of another thread has failed.
+    pub(crate) fn abort(&mut self) {
+        let mut inbox = self.shared.inbox();
+        inbox.aborted = true;
+        inbox.disk = None;
+        drop(inbox);
+        let _ = self.close();
+    }
+
     /// Waits until all queued batches are written and synced, and ends the thread. Fails if a write
     /// failed, now or earlier. A second call does nothing.
     pub(crate) fn close(&mut self) -> Result<(), String> {
@@ -205,7 +216,7 @@ impl<L: Log> CommitterThread<L> {
             let disk = self.shared.inbox().disk.take();
             if let Some(disk) = disk {
                 self.log.check_files()?;
-                self.log.free_space(disk);
+                self.log.free_space(disk)?;
             }
             let mut rest = work.as_slice();
             while !rest.is_empty() {
@@ -215,6 +226,9 @@ impl<L: Log> CommitterThread<L> {
             }
             work.clear();
             self.wait_for_commit_delay();
+        }
+        if self.shared.inbox().aborted {
+            return Ok(());
         }
         if self.durable_up_to.synced < self.durable_up_to.written {
             self.log.sync()?;
@@ -354,7 +368,9 @@ mod tests {
             Ok(())
         }
 
-        fn free_space(&mut self, _: DiskSpace) {}
+        fn free_space(&mut self, _: DiskSpace) -> Result<(), String> {
+            Ok(())
+        }
 
         fn close(&mut self) {}
     }
@@ -541,6 +557,17 @@ mod tests {
                 "an event came after the failure"
             );
         }
+    }
+
+    #[test]
+    fn aborting_does_not_use_the_log() {
+        let mut fixture = Fixture::new(Durability::Os);
+        fixture.push(10, DurabilityLevel::Written);
+        fixture.expect_write(1, 1, false);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.responses.send(Ok(())).unwrap(); // a sync would succeed
+        fixture.committer.abort();
+        assert!(fixture.calls.recv().is_err());
     }
 
     #[test]

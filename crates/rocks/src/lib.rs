@@ -25,16 +25,19 @@
 //! directory is rejected, and what to do about each.
 
 mod committer;
+mod compactor;
 mod counters;
 mod directory;
+mod file_limit;
 mod files;
 mod flush;
+mod health;
 mod integrity;
+mod live_options;
 mod log;
 mod options;
 mod overlay;
 mod physical_purge;
-mod range_tombstones;
 mod read_latency;
 mod readers;
 mod reads;
@@ -56,6 +59,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadO
 
 use committer::{Committer, QueuedBatch};
 use directory::{Directory, io_error};
+use file_limit::FileLimit;
 use integrity::{LastRun, LiveFiles, Verified, WalState};
 use log::RocksLog;
 use options::WalRecovery;
@@ -182,7 +186,7 @@ impl Rocks {
         };
         LastRun::record(&path, wal).map_err(io_error("write to", &path))?;
         let files = LiveFiles::new(&db)?;
-        Rocks::start(db, directory, Some(files), options.durability, on_event)
+        Rocks::start(db, directory, Some(files), &options, on_event)
     }
 
     /// Opens a database read-only, for a disk that cannot be written now. It changes no data and
@@ -206,7 +210,11 @@ impl Rocks {
         let directory = Directory::claim(dir, supported)?;
         directory.sync_logs()?;
         let db = verify_and_report_loss(&directory, &options, on_loss)?.db;
-        let mut rocks = Rocks::start(db, directory, None, Durability::Fsync, Box::new(|_| ()))?;
+        let options = RocksOptions {
+            durability: Durability::Fsync,
+            ..options
+        };
+        let mut rocks = Rocks::start(db, directory, None, &options, Box::new(|_| ()))?;
         rocks.read_only = Some(reason);
         Ok(rocks)
     }
@@ -216,16 +224,24 @@ impl Rocks {
         db: DB,
         directory: Directory,
         files: Option<LiveFiles>,
-        durability: Durability,
+        options: &RocksOptions,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
+        let durability = options.durability;
+        let file_limit = FileLimit::new(options);
         let db = Arc::new(db);
         let counters = Arc::new(Counters::default());
         let times = Arc::new(ReadLatencyTracker::new(Arc::clone(&counters)));
         let purge_watermark = Arc::new(PurgeWatermark::default());
         let new_log = |files| {
             let purge = PhysicalPurge::new(Arc::clone(&db), Arc::clone(&purge_watermark));
-            RocksLog::new(Arc::clone(&db), Arc::clone(&counters), files, purge)
+            RocksLog::new(
+                Arc::clone(&db),
+                Arc::clone(&counters),
+                files,
+                purge,
+                file_limit,
+            )
         };
         let log = new_log(files);
         let direct_log = (durability == Durability::Os).then(|| new_log(None));
@@ -268,7 +284,7 @@ impl Rocks {
     }
 
     /// Waits until everything committed is synced, flushes the memtables, and closes the database.
-    /// Dropping it does the same, but can only log a failure.
+    /// Dropping it does the same, but can only log a failure. A failed engine is not flushed.
     ///
     /// # Errors
     ///
@@ -280,7 +296,7 @@ impl Rocks {
 
     fn sync_and_close(&mut self) -> Result<(), String> {
         if self.failed || self.read_only.is_some() {
-            let _ = self.committer.close();
+            self.committer.abort();
             return Err("previous write failed".to_owned());
         }
         // The committer does not know about the writes of `write_directly`. An empty batch that

@@ -9,11 +9,12 @@ use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use crate::column;
 use crate::committer::{Log, QueuedBatch};
+use crate::compactor::Compactor;
 use crate::counters::Counters;
+use crate::file_limit::FileLimit;
 use crate::flush::flush_and_stop;
 use crate::integrity::{LastRun, LiveFiles, WalState};
 use crate::physical_purge::PhysicalPurge;
-use crate::range_tombstones::RangeTombstones;
 use crate::space::SpaceReclaimer;
 
 /// The RocksDB implementation of [`Log`].
@@ -27,7 +28,7 @@ pub(crate) struct RocksLog {
     /// `None` if the database is read-only, or if the committer does not own this log.
     files: Option<LiveFiles>,
     space: SpaceReclaimer,
-    range_tombstones: RangeTombstones,
+    compactor: Compactor,
     purge: PhysicalPurge,
 }
 
@@ -43,20 +44,21 @@ impl RocksLog {
         counters: Arc<Counters>,
         files: Option<LiveFiles>,
         purge: PhysicalPurge,
+        file_limit: FileLimit,
     ) -> Self {
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let mut no_wait = WriteOptions::default();
         no_wait.set_no_slowdown(true);
         RocksLog {
-            range_tombstones: RangeTombstones::new(Arc::clone(&db)),
+            compactor: Compactor::new(Arc::clone(&db), file_limit),
             db,
             counters,
             synced,
             unsynced: WriteOptions::default(),
             no_wait,
             files,
-            space: SpaceReclaimer::default(),
+            space: SpaceReclaimer::new(file_limit),
             purge,
         }
     }
@@ -111,7 +113,7 @@ impl Log for RocksLog {
             .record_write(batches.len(), total_bytes(batches), sync, began.elapsed());
         let ops = batches.iter().flat_map(|queued| queued.batch.ops());
         for op in ops.filter(|op| op.is_range()) {
-            self.range_tombstones.record_range_delete(op.family);
+            self.compactor.record_range_delete(op.family);
         }
         Ok(())
     }
@@ -144,11 +146,14 @@ impl Log for RocksLog {
         }
     }
 
-    fn free_space(&mut self, disk: DiskSpace) {
+    fn free_space(&mut self, disk: DiskSpace) -> Result<(), String> {
         self.purge.advance(disk);
         let is_purging = self.purge.needs_blob_rewrite();
-        self.space.reclaim_space(&self.db, disk, is_purging);
-        self.range_tombstones.start_due_compactions(disk);
+        self.space
+            .reclaim_space(&self.db, disk, is_purging)
+            .map_err(rocksdb::Error::into_string)?;
+        self.compactor.start_due_compactions(disk);
+        Ok(())
     }
 }
 

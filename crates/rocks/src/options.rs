@@ -148,9 +148,13 @@ pub(crate) fn database_options(
     //
     // With `fallocate`, the first write to a new log preallocates all of it. On tmpfs, that blocked
     // the committer for up to 180 ms.
+    //
+    // Without `avoid_flush_during_shutdown`, the unlogged write of `check_health` would make
+    // RocksDB flush at shutdown, even after a failure.
     let mut db = Options::default()
         .get_options_from_string(format!(
-            "delayed_write_rate=67108864;allow_fallocate=false;track_and_verify_wals={is_chained}"
+            "delayed_write_rate=67108864;allow_fallocate=false;avoid_flush_during_shutdown=true;\
+             track_and_verify_wals={is_chained}"
         ))
         .expect("RocksDB has these options");
     // Create a database only in a directory that is known to be new: see `directory`.

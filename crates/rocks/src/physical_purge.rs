@@ -20,9 +20,8 @@ use std::thread::{Builder, JoinHandle};
 use quorate_storage::{CommitSeq, DiskSpace, Family};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
-use crate::column;
 use crate::files::{self, file_number, has_extension, is_wal_needed};
-use crate::flush::flush_all;
+use crate::flush::{compact_family, flush_all};
 use crate::space::has_space_to_compact;
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -147,7 +146,7 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
     options.set_exclusive_manual_compaction(false);
     options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
     for family in Family::ALL {
-        db.compact_range_cf_opt(column(db, family), None::<&[u8]>, None::<&[u8]>, &options);
+        compact_family(db, family, &options)?;
     }
     // Check the live tables to verify the compactions, because RocksDB's C API does not return
     // their status.

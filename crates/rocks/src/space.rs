@@ -6,12 +6,16 @@
 //!
 //! With a fixed age cutoff, every compaction would relocate the values in the oldest files, even
 //! without any garbage. With a cutoff of 0.5 and 1.5 GB of values, RocksDB relocated four bytes per
-//! byte written. The cutoff is therefore 0 until there is enough garbage, or a purge needs it.
+//! byte written. The cutoff is therefore 0 until there is enough garbage, there are too many
+//! small blob files, or a purge needs it.
 
 use quorate_storage::{DiskSpace, Family};
 use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
 
 use crate::column;
+use crate::file_limit::FileLimit;
+use crate::flush::flush_memtables;
+use crate::live_options::set_option;
 use crate::options::{BLOB_FAMILIES, COMPACTION_BYTES_MAX};
 
 /// Blob garbage collection starts at this percentage of garbage, and stops at half of it. Below
@@ -30,8 +34,9 @@ const DELETES_MIN: u64 = 1_000;
 const LEVEL_0_FILES: u64 = 4;
 
 /// Tracks and tunes RocksDB's background space reclamation.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SpaceReclaimer {
+    file_limit: FileLimit,
     calls_since_flush: u32,
     /// Whether RocksDB compacts every level-0 file immediately.
     is_compacting_early: bool,
@@ -40,22 +45,37 @@ pub(crate) struct SpaceReclaimer {
 }
 
 impl SpaceReclaimer {
+    pub(crate) fn new(file_limit: FileLimit) -> Self {
+        Self {
+            file_limit,
+            calls_since_flush: 0,
+            is_compacting_early: false,
+            cutoffs: [0.0; BLOB_FAMILIES.len()],
+        }
+    }
+
     /// Starts any worthwhile flush, compaction or garbage collection in the background. While
     /// `is_purging`, all blob files are rewritten, oldest first.
-    pub(crate) fn reclaim_space(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
-        let result = self
-            .flush(db, disk)
-            .and_then(|()| self.set_early_compaction(db, disk.is_nearly_full))
-            .and_then(|()| {
-                for (family, cutoff) in BLOB_FAMILIES.iter().zip(&mut self.cutoffs) {
-                    collect_garbage(db, column(db, *family), disk, is_purging, cutoff)?;
-                }
-                Ok(())
-            });
-        // Only log the error. If a flush failed, the next write reports the failure.
-        if let Err(error) = result {
+    ///
+    /// # Errors
+    /// See [`set_option`].
+    pub(crate) fn reclaim_space(
+        &mut self,
+        db: &DB,
+        disk: DiskSpace,
+        is_purging: bool,
+    ) -> Result<(), Error> {
+        self.set_early_compaction(db, disk.is_nearly_full)?;
+        for (family, cutoff) in BLOB_FAMILIES.iter().zip(&mut self.cutoffs) {
+            let family = column(db, *family);
+            collect_garbage(db, family, disk, self.file_limit, is_purging, cutoff)?;
+        }
+        // Flush last, because a flush that failed during `set_option` would leave file deletions
+        // disabled. Only log the error: the next write reports the failure.
+        if let Err(error) = self.flush(db, disk) {
             tracing::warn!(%error, "failed to reclaim disk space from deleted values");
         }
+        Ok(())
     }
 
     /// Flushes the memtables if they have many deletes, or may have deleted or overwritten large
@@ -98,7 +118,7 @@ impl SpaceReclaimer {
         self.calls_since_flush = 0;
         let mut options = FlushOptions::default();
         options.set_wait(false);
-        db.flush_cfs_opt(&Family::ALL.map(|family| column(db, family)), &options)
+        flush_memtables(db, &options)
     }
 
     /// Enables or disables immediate compaction of every level-0 file. A node with a nearly full
@@ -109,9 +129,9 @@ impl SpaceReclaimer {
             return Ok(());
         }
         let files = if is_wanted { 1 } else { LEVEL_0_FILES }.to_string();
-        let options = [("level0_file_num_compaction_trigger", files.as_str())];
         for family in BLOB_FAMILIES {
-            db.set_options_cf(column(db, family), &options)?;
+            let family = column(db, family);
+            set_option(db, family, "level0_file_num_compaction_trigger", &files)?;
         }
         self.is_compacting_early = is_wanted;
         Ok(())
@@ -148,6 +168,7 @@ fn collect_garbage(
     db: &DB,
     family: &ColumnFamily,
     disk: DiskSpace,
+    file_limit: FileLimit,
     is_purging: bool,
     cutoff: &mut f64,
 ) -> Result<(), Error> {
@@ -155,10 +176,16 @@ fn collect_garbage(
     let garbage = numeric_property(db, family, "rocksdb.live-blob-file-garbage-size");
     let files = numeric_property(db, family, "rocksdb.num-blob-files").max(1);
     let is_collecting = *cutoff > 0.0;
-    let has_garbage = garbage > garbage_threshold(bytes, disk) / if is_collecting { 2 } else { 1 };
-    let collects = has_garbage || is_purging;
-    // Detect a stalled collection: so few files remain that the cutoff covers none of them.
-    let has_stalled = is_collecting && *cutoff * (files as f64) < 1.0;
+    // A collection stops at half of the threshold that has started it.
+    let divisor = if is_collecting { 2 } else { 1 };
+    let has_garbage = garbage > garbage_threshold(bytes, disk) / divisor;
+    // A collection is certain to reduce the number of files only if its cutoff covers all of them.
+    let needs_merge =
+        bytes <= disk.free_bytes / 2 && files > file_limit.blob_files_max(db, family) / divisor;
+    let collects = has_garbage || needs_merge || is_purging;
+    // Detect a stalled collection: the cutoff covers no file, or too few for a merge.
+    let has_stalled =
+        is_collecting && (*cutoff * (files as f64) < 1.0 || (needs_merge && *cutoff < 1.0));
     if collects == is_collecting && !has_stalled {
         return Ok(());
     }
@@ -170,7 +197,7 @@ fn collect_garbage(
         0.0
     };
     let text = next.to_string();
-    db.set_options_cf(family, &[("blob_garbage_collection_age_cutoff", &text)])?;
+    set_option(db, family, "blob_garbage_collection_age_cutoff", &text)?;
     *cutoff = next;
     Ok(())
 }
@@ -211,14 +238,14 @@ mod tests {
             free_bytes: 1 << 20,
             is_nearly_full,
         };
-        let mut space = SpaceReclaimer::default();
+        let mut space = SpaceReclaimer::new(FileLimit::new(&usual));
         assert_eq!(level_0_files_after_flush(&db), 1);
 
-        space.reclaim_space(&db, disk(true), false);
+        space.reclaim_space(&db, disk(true), false).unwrap();
         assert_eq!(level_0_files(&db), 0, "the file that was there before");
         assert_eq!(level_0_files_after_flush(&db), 0, "a later file");
 
-        space.reclaim_space(&db, disk(false), false);
+        space.reclaim_space(&db, disk(false), false).unwrap();
         assert_eq!(level_0_files_after_flush(&db), 1);
     }
 }

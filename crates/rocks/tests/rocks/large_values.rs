@@ -26,7 +26,7 @@ const NEARLY_FULL: DiskSpace = DiskSpace {
     is_nearly_full: true,
 };
 
-fn open(dir: &Path) -> Rocks {
+pub(crate) fn open(dir: &Path) -> Rocks {
     let options = RocksOptions {
         durability: Durability::Os,
         ..RocksOptions::default()
@@ -60,7 +60,7 @@ pub(crate) fn noise(seed: u32, len: usize) -> Vec<u8> {
     (0..len).map(|_| byte()).collect()
 }
 
-fn commit(rocks: &mut Rocks, batch: Batch) {
+pub(crate) fn commit(rocks: &mut Rocks, batch: Batch) {
     rocks.commit(batch, DurabilityLevel::Written);
     let _ = rocks.submit();
 }
@@ -113,7 +113,7 @@ fn a_seek_that_ends_before_large_values_does_not_read_them() {
     }
 }
 
-fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+pub(crate) fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir.join("db")).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     paths
@@ -274,9 +274,9 @@ fn a_nearly_full_disk_gets_space_back_without_further_writes() {
         batch.put(Family::Records, key(number, "notes"), "small");
         commit(&mut rocks, batch);
     }
-    let before = files(dir.path(), "sst").len();
+    let before = files(dir.path(), "sst");
     rocks.free_space(NEARLY_FULL);
-    wait_until(|| files(dir.path(), "sst").len() > before, "no flush");
+    wait_until(|| files(dir.path(), "sst") != before, "no flush");
     for number in 0..COUNT {
         let mut batch = Batch::new();
         batch.delete(Family::Records, key(number, "files"));

@@ -2,7 +2,10 @@
 
 mod conformance;
 mod engine;
+#[cfg(target_os = "linux")]
+mod failed_writes;
 mod fault_matrix;
+mod file_count;
 mod large_values;
 #[path = "../../../storage/tests/storage/model.rs"]
 mod model;

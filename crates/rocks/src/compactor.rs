@@ -1,4 +1,4 @@
-//! Flushes and manual compactions after range deletes.
+//! Manual compactions, after range deletes and for column families with too many small tables.
 //!
 //! A range delete writes one *range tombstone*. Once it is flushed, RocksDB adds the covered bytes
 //! to its file's size, and compacts the levels that exceed their limits. That suffices for a large
@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 use quorate_storage::{DiskSpace, Family};
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
+use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Error, FlushOptions};
 
 use crate::column;
+use crate::file_limit::FileLimit;
+use crate::flush::{compact_family, flush_memtables};
 use crate::space::{has_space_to_compact, numeric_property};
 
 /// The flush waits for this many calls of `start_due_compactions` after the last range delete, so
@@ -35,19 +37,21 @@ enum TombstoneLocation {
     Nowhere,
 }
 
-/// Schedules the compactions that follow range deletes. Dropping it may cancel all background work
-/// of the database.
+/// Schedules manual compactions. Dropping it may cancel all background work of the database.
 #[derive(Debug)]
-pub(crate) struct RangeTombstones {
+pub(crate) struct Compactor {
     db: Arc<DB>,
+    file_limit: FileLimit,
     places: [TombstoneLocation; Family::ALL.len()],
-    thread: Option<JoinHandle<()>>,
+    /// The thread's errors are ignored, because the next write reports them.
+    thread: Option<JoinHandle<Result<(), Error>>>,
 }
 
-impl RangeTombstones {
-    pub(crate) fn new(db: Arc<DB>) -> Self {
-        RangeTombstones {
+impl Compactor {
+    pub(crate) fn new(db: Arc<DB>, file_limit: FileLimit) -> Self {
+        Compactor {
             db,
+            file_limit,
             // The previous process may have exited before it compacted its range tombstones.
             places: [TombstoneLocation::Files; Family::ALL.len()],
             thread: None,
@@ -81,15 +85,22 @@ impl RangeTombstones {
             if *location == TombstoneLocation::Files && should_compact(&self.db, family, disk) {
                 *location = TombstoneLocation::Nowhere;
                 families.push(family);
+            } else if self
+                .file_limit
+                .has_too_many_tables(&self.db, column(&self.db, family))
+                && has_space_to_compact(&self.db, family, disk)
+            {
+                families.push(family);
             }
         }
         if !needs_flush && families.is_empty() {
             return;
         }
         let db = Arc::clone(&self.db);
+        let file_limit = self.file_limit;
         let spawned = Builder::new()
             .name("compactor".to_owned())
-            .spawn(move || flush_and_compact(&db, needs_flush, &families));
+            .spawn(move || flush_and_compact(&db, needs_flush, &families, file_limit));
         // If no thread can be started, the next call tries again.
         if let Ok(thread) = spawned {
             self.places = places;
@@ -104,7 +115,7 @@ impl RangeTombstones {
     }
 }
 
-impl Drop for RangeTombstones {
+impl Drop for Compactor {
     fn drop(&mut self) {
         if self.is_running() {
             self.db.cancel_all_background_work(false);
@@ -115,7 +126,7 @@ impl Drop for RangeTombstones {
     }
 }
 
-/// Whether a manual compaction of a family may be worth its cost, and the disk has room for it.
+/// Whether compacting a family's range tombstones may be worth the cost, and the disk has room.
 fn should_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
     let table_bytes = numeric_property(db, column(db, family), "rocksdb.live-sst-files-size");
     let blob_bytes = numeric_property(db, column(db, family), "rocksdb.live-blob-file-size");
@@ -123,27 +134,37 @@ fn should_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
         && has_space_to_compact(db, family, disk)
 }
 
-fn flush_and_compact(db: &DB, needs_flush: bool, families: &[Family]) {
+fn flush_and_compact(
+    db: &DB,
+    needs_flush: bool,
+    families: &[Family],
+    file_limit: FileLimit,
+) -> Result<(), Error> {
     // Flush all families, because the WAL also contains the deleted values and is retained until
-    // all of them are flushed. Flush errors can be ignored: the next write reports them.
-    let all = Family::ALL.map(|family| column(db, family));
-    if needs_flush && db.flush_cfs_opt(&all, &FlushOptions::default()).is_err() {
-        return;
+    // all of them are flushed.
+    if needs_flush {
+        flush_memtables(db, &FlushOptions::default())?;
     }
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
-    // Rewrite the last level too, because RocksDB may have moved a file with range tombstones there
-    // without compacting it.
+    // Rewrite the last level too, because RocksDB may have moved files there without compacting
+    // them.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-    for family in families.iter().map(|family| column(db, *family)) {
-        let totals = db
-            .property_value_cf(family, "rocksdb.aggregated-table-properties")
-            .ok()
-            .flatten()
-            .unwrap_or_default();
-        let count = totals.split_once("# range deletions=");
-        if count.is_some_and(|(_, count)| !count.starts_with('0')) {
-            db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
+    for &family in families {
+        let handle = column(db, family);
+        if file_limit.has_too_many_tables(db, handle) || has_range_tombstones(db, handle) {
+            compact_family(db, family, &options)?;
         }
     }
+    Ok(())
+}
+
+fn has_range_tombstones(db: &DB, family: &ColumnFamily) -> bool {
+    let totals = db
+        .property_value_cf(family, "rocksdb.aggregated-table-properties")
+        .ok()
+        .flatten()
+        .unwrap_or_default();
+    let count = totals.split_once("# range deletions=");
+    count.is_some_and(|(_, count)| !count.starts_with('0'))
 }
