@@ -7,8 +7,9 @@
 //! # Forwarding
 //!
 //! A coordinator may not reach every node, so changes are also flooded through the monitoring
-//! topology. A node forwards each change once, when it receives the entry on its own. Entries of a
-//! whole table are not forwarded, because a node that catches up would repeat old changes.
+//! topology, and around each machine. A node forwards each change once, when it receives a single
+//! entry. Entries of a larger table are not forwarded, because a node that catches up would repeat
+//! old changes.
 //!
 //! A drop is forwarded only after its coordinator has finished and *announced* it. A node that
 //! already knows the new generation rejects the proposal (rule R11), so a forwarded drop must not
@@ -18,7 +19,7 @@ use quorate_protocol::{
     Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Rejection, ReplicaReply,
     RequestId, VnodeId,
 };
-use quorate_ring::{KeyspaceId, NodeId};
+use quorate_ring::{KeyspaceId, NodeId, NodeSpec};
 use quorate_storage::StorageError;
 
 use crate::api::{Event, Output};
@@ -134,8 +135,23 @@ impl NodeContext {
             return;
         }
         let mut nodes = self.up_peers();
-        nodes.retain(|node| *node != from && !self.monitoring.is_idle(*node));
+        let sibling = self.next_node_on_machine(&nodes);
+        nodes.retain(|node| !self.monitoring.is_idle(*node) || Some(*node) == sibling);
+        nodes.retain(|node| *node != from);
         self.send_entry(nodes, &merged);
+    }
+
+    /// Returns the peer in `peers` that follows this node in the ring of its machine's node ids.
+    /// The nodes of one machine do not monitor each other.
+    fn next_node_on_machine(&self, peers: &[NodeId]) -> Option<NodeId> {
+        let me = self.config.me;
+        let machine_of = |node| self.layouts.node(node).map(NodeSpec::machine_name);
+        let machine = machine_of(me)?;
+        peers
+            .iter()
+            .copied()
+            .filter(|node| machine_of(*node) == Some(machine))
+            .min_by_key(|node| (*node < me, *node))
     }
 
     /// Like [`NodeContext::forward_entry`], for an entry that has not been announced.
@@ -236,22 +252,26 @@ impl NodeContext {
         format!("{keyspace}/{}", vnode.partition)
     }
 
-    /// Handles a peer's bucket table, or a single entry that it announces or forwards.
-    pub(crate) fn on_bucket_entries(&mut self, from: NodeId, entries: &[BucketEntry]) {
-        self.merge_bucket_table(entries);
+    /// Handles a peer's bucket table, or a single entry that it announces or forwards. Returns
+    /// whether all entries were merged.
+    pub(crate) fn on_bucket_entries(&mut self, from: NodeId, entries: &[BucketEntry]) -> bool {
+        let is_merged = self.merge_bucket_table(entries);
         if let [entry] = entries {
             self.forward_entry(from, entry);
         }
+        is_merged
     }
 
-    /// Merges the bucket table of another node.
-    pub(crate) fn merge_bucket_table(&mut self, entries: &[BucketEntry]) {
+    /// Merges the bucket table of another node. Returns whether all entries were merged.
+    pub(crate) fn merge_bucket_table(&mut self, entries: &[BucketEntry]) -> bool {
+        let mut is_merged = true;
         for entry in entries {
             let local = self.buckets.entry(&entry.name);
             if *entry != local && local.join(entry) != local {
                 self.emit(Event::BucketLearned);
                 // An entry that is invalid here or cannot be stored must not block the others.
                 if let Err(rejection) = self.merge_entry(entry.clone()) {
+                    is_merged = false;
                     let cause = match rejection {
                         // This node may lack the layout for which the entry is valid.
                         Rejection::InvalidArgument(reason) => Cause::expected(reason),
@@ -266,5 +286,6 @@ impl NodeContext {
                 }
             }
         }
+        is_merged
     }
 }

@@ -354,10 +354,15 @@ impl Node {
             if let Some(peer) = self.cx.peers.get_mut(&from) {
                 peer.table_retry = Default::default();
             }
-            self.cx
+            let is_merged = self
+                .cx
                 .on_bucket_entries(from, &entries.unwrap_or_default());
             self.membership.on_table_compared(from, id);
-            self.coordinator.on_table_merged(&mut self.cx, from, id);
+            if is_merged {
+                self.coordinator.on_table_merged(&mut self.cx, from, id);
+            } else {
+                self.coordinator.stop_awaiting_table(&mut self.cx, id, from);
+            }
             return self.resume_schema_waiters();
         }
         let proposers = &mut self.coordinator.proposers;

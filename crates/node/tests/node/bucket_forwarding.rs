@@ -89,6 +89,16 @@ fn a_change_is_forwarded_over_several_hops() {
     assert_equal_tables(&c);
 }
 
+/// Each node monitors only the node with its position on the other machine.
+#[test]
+fn a_change_is_forwarded_within_a_machine() {
+    let mut c = Cluster::on_machines(&["a", "a", "b", "b"]);
+    c.create_bucket();
+    c.submit(0, update());
+    c.settle_without(|e| e.involves(0) && e.involves(2));
+    assert_equal_tables(&c);
+}
+
 /// If every node forwarded to all others, the messages would grow with the square of the size.
 #[test]
 fn forwarding_costs_at_most_four_messages_per_node() {

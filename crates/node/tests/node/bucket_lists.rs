@@ -1,7 +1,9 @@
 //! The bucket listing of a backup, which merges the tables of the reachable nodes.
 
 use quorate_node::{BucketDefaults, Caller};
-use quorate_protocol::{BucketAction, Header, PropertyChanges, Quorum, Request, Response};
+use quorate_protocol::{
+    BucketAction, Header, Message, PropertyChanges, Quorum, ReplicaReply, Request, Response,
+};
 
 use crate::harness::*;
 
@@ -48,6 +50,22 @@ fn with_stale_node() -> Cluster {
     c.wire.clear();
     assert_matches!(c.response(created), Response::Bucket(_));
     c
+}
+
+#[test]
+fn a_table_that_cannot_be_merged_counts_as_missing() {
+    let mut c = with_stale_node();
+    let listing = submit_listing(&mut c, 2);
+    let is_table = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_)));
+    c.settle_without(is_table);
+    for mut envelope in c.hold(is_table) {
+        if let Message::Reply(_, ReplicaReply::Buckets(Some(entries))) = &mut envelope.message {
+            // No node accepts an empty bucket name.
+            entries.iter_mut().for_each(|entry| entry.name.clear());
+        }
+        c.arrive(envelope);
+    }
+    assert!(outcome(&c, listing).warns);
 }
 
 #[test]

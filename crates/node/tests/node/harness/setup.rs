@@ -235,13 +235,34 @@ impl Cluster {
         defaults: BucketDefaults,
         limits: Limits,
     ) -> Self {
+        let members = (0..members).map(|i| node_spec(i, regions[i])).collect();
+        Cluster::build_with_members(regions, members, partitions, defaults, limits)
+    }
+
+    /// Active nodes in one region, with one node per entry in `machines`.
+    pub(crate) fn on_machines(machines: &[&str]) -> Self {
+        let members = machines.iter().enumerate().map(|(i, machine)| NodeSpec {
+            zone: (*machine).to_owned(),
+            machine: Some((*machine).to_owned()),
+            ..node_spec(i, "here")
+        });
+        let regions = vec!["here"; machines.len()];
+        let defaults = BucketDefaults::default();
+        Cluster::build_with_members(&regions, members.collect(), 8, defaults, no_maintenance())
+            .warmed_up()
+    }
+
+    fn build_with_members(
+        regions: &[&str],
+        members: Vec<NodeSpec>,
+        partitions: u16,
+        defaults: BucketDefaults,
+        limits: Limits,
+    ) -> Self {
         let spec = LayoutSpec {
             partitions,
             replicas: 3,
-            ..LayoutSpec::new(
-                max_feature_level(FEATURE_LEVELS),
-                (0..members).map(|i| node_spec(i, regions[i])).collect(),
-            )
+            ..LayoutSpec::new(max_feature_level(FEATURE_LEVELS), members)
         };
         let mut cluster = Cluster {
             layout: Layout::first(ClusterId(1), spec).expect("a sound layout"),
