@@ -216,7 +216,7 @@ async fn back_up_if_due(
         tracing::warn!("region unreachable; backup may be missing its latest writes");
     }
     if backup.may_lack_buckets {
-        tracing::warn!("write quorum unreachable; backup may be missing new buckets");
+        tracing::warn!("backup may lack new buckets; unreachable nodes could form a write quorum");
     }
     for (bucket, error) in &created.failures {
         tracing::warn!(bucket, %error, "failed to back up bucket");

@@ -331,8 +331,8 @@ impl CreateArgs {
         }
         if manifest.may_lack_buckets {
             remark(
-                "write quorum unreachable: the backup may be missing buckets that only the \
-                 unreachable nodes know; run `quorate status`",
+                "bucket list may be incomplete: the unreachable nodes could form a write quorum; \
+                 run `quorate status`",
             );
         }
         for (bucket, error) in &failures {
@@ -362,6 +362,7 @@ impl CreateArgs {
 fn completeness_text(backup: &Manifest) -> String {
     const NAMED_MAX: usize = 3;
     match backup.missing.len() {
+        0 if backup.may_lack_buckets => "complete, but may lack new buckets".to_owned(),
         0 => "complete".to_owned(),
         1..=NAMED_MAX => format!("partial, missing {}", backup.missing.join(", ")),
         missing => format!("partial, missing {missing} buckets"),
