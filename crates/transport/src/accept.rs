@@ -257,9 +257,12 @@ async fn exchange_preambles(
 }
 
 fn log_failure(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
+    const REASON_CHARS_MAX: usize = 512;
     if let Some(suppressed) =
         log_throttle.check_rate_limit(address.ip(), LogCategory::Handshake, Instant::now())
     {
+        // An unauthenticated peer can choose the reason with which it closes the connection.
+        let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
         tracing::warn!(%address, reason, suppressed, "incoming connection failed");
     }
 }
