@@ -65,6 +65,8 @@ class Recorder:
         self.client = Client("http://a", transport=httpx.MockTransport(self._response), timeout=5)
 
     def _response(self, request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/healthz":
+            return httpx.Response(200)
         params, headers = dict(request.url.params), dict(request.headers)
         is_long = int(params.pop("timeout", "0").removesuffix("ms")) > 5_000
         del headers["quorate-request-id"]
@@ -127,6 +129,8 @@ def test_all_reads_and_all_writes_share_their_options(method: str) -> None:
 
 def test_the_read_after_an_increment_uses_its_options() -> None:
     def respond(request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/healthz":
+            return httpx.Response(200)
         assert request.url.params["sloppy"] == "false"
         assert int(request.url.params["timeout"].removesuffix("ms")) > 5_000
         is_read = request.method == "GET"

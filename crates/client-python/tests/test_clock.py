@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import socket
 import time
 import uuid
 from collections.abc import Callable
+from email.utils import formatdate
 from typing import Any
 
 import httpx
 import pytest
-from quorate_client import Client, Counter, ProblemError, QuorateError, _op_id
+from quorate_client import Client, Counter, ProblemError, QuorateError, _op_id, _sending
 
 SetClock = Callable[[int], None]
 YEAR_S = 365 * 86_400
@@ -24,16 +26,21 @@ def set_clock(monkeypatch: pytest.MonkeyPatch) -> SetClock:
 
 
 class Increments:
-    """A counter of the cluster. `faults` replace the next responses, unless they are `None`."""
+    """A counter of the cluster. `faults` replace the next responses, unless they are `None`.
+
+    The `Date` header is a day behind by default, so only rejections can correct the clock.
+    """
 
     def __init__(self, url: str, key: str, *faults: Callable[[httpx.Response], Any] | None) -> None:
         self.ids: list[str] = []
+        self.date = formatdate(time.time() - 86_400, usegmt=True)
         self._faults = list(faults)
         client = Client(url, timeout=30, event_hooks={"response": [self._on_response]})
         bucket = client.bucket("client-test-counters").ensure(kind="counter")
         self.counter: Counter = bucket.counter(key)
 
     def _on_response(self, response: httpx.Response) -> None:
+        response.headers["Date"] = self.date
         if response.request.method == "POST":
             self.ids.append(json.loads(response.request.content)["op_id"])
             if self._faults and (fault := self._faults.pop(0)):
@@ -100,7 +107,7 @@ def test_an_id_that_may_have_been_applied_is_not_replaced(
     set_clock(-3_600)
     with pytest.raises(QuorateError) as raised:
         increments.counter.incr()
-    assert raised.value.is_outcome_unknown or fault is not lose
+    assert raised.value.is_outcome_unknown
     # The rejection has corrected the clock all the same.
     assert increments.counter.incr() == 1
     assert increments.letters() == "aab"
@@ -114,19 +121,43 @@ def test_a_callers_id_is_not_replaced(url: str, key: str) -> None:
     assert increments.ids == [from_2024]
 
 
-def test_a_slow_rejection_is_awaited_until_the_clock_is_verified(
+@pytest.mark.parametrize("date", ["", "soon", "Mon, 04 Jan 99999 00:00:00 GMT"])
+def test_an_invalid_date_is_ignored(url: str, key: str, date: str) -> None:
+    increments = Increments(url, key)
+    increments.date = date
+    assert [increments.counter.incr(), increments.counter.incr()] == [1, 2]
+    assert increments.letters() == "ab"
+
+
+@pytest.mark.usefixtures("urls_in_order")
+@pytest.mark.parametrize("ahead_s", [0, -65])
+def test_a_new_clients_increment_leaves_a_hung_node_soon(
+    url: str, key: str, set_clock: SetClock, ahead_s: int
+) -> None:
+    Client(url).bucket("client-test-counters").ensure(kind="counter")
+    sent: list[httpx.Request] = []
+    set_clock(ahead_s)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        hung = f"http://127.0.0.1:{server.getsockname()[1]}"
+        with Client(hung, url, timeout=20, event_hooks={"request": [sent.append]}) as client:
+            assert client.bucket("client-test-counters").counter(key).incr() == 1
+    assert sent[0].extensions["timeout"]["read"] == _sending.ATTEMPT_TIMEOUT_MIN_S
+
+
+def test_a_wrong_clock_does_not_fail_a_first_increment_whose_response_is_lost(
     url: str, key: str, set_clock: SetClock
 ) -> None:
-    timeouts_s: list[float] = []
+    methods: list[str] = []
 
-    def take_ten_seconds(response: httpx.Response) -> None:
-        timeouts_s.append(response.request.extensions["timeout"]["read"])
-        if response.status_code == 422 and timeouts_s[-1] < 10:
-            raise httpx.ReadTimeout("timed out")
+    def lose_first_increment(response: httpx.Response) -> None:
+        methods.append(response.request.method)
+        if methods.count("POST") == 1:
+            lose(response)
 
     Client(url).bucket("client-test-counters").ensure(kind="counter")
-    client = Client(url, url, timeout=300, event_hooks={"response": [take_ten_seconds]})
-    counter = client.bucket("client-test-counters").counter(key)
-    set_clock(-65)
-    assert counter.incr() == 1
-    assert timeouts_s[0] > 100 > timeouts_s[1]
+    set_clock(-3_600)
+    with Client(url, timeout=30, event_hooks={"response": [lose_first_increment]}) as client:
+        counter = client.bucket("client-test-counters").counter(key)
+        assert [counter.incr(), counter.incr()] == [1, 2]
+    # The client asks for the time only once.
+    assert methods == ["GET", "POST", "POST", "POST"]

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import multiprocessing
+import queue
 import random
-from collections import Counter
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 
 import httpx
 import pytest
-from quorate_client import Client
+from quorate_client import Client, _sync
 
 HOSTS = "abcdef"
+# The bound of each wait. Most of it is a margin for busy machines.
+WAIT_MAX_S = 30
 
 
 class Nodes:
     """Nodes that respond with their name. `before` runs first, and may raise an exception."""
 
-    def __init__(self) -> None:
+    def __init__(self, hosts: str = HOSTS) -> None:
+        self.hosts = hosts
         self.down = ""
+        self.not_ready = ""
         self.before: Callable[[str], None] = lambda _: None
 
     def client(self) -> Client:
-        urls = [f"http://{host}" for host in HOSTS]
+        urls = [f"http://{host}" for host in self.hosts]
         transport = httpx.MockTransport(self._respond)
         return Client(*urls, transport=transport, verify=False, timeout=60)
 
@@ -32,6 +37,8 @@ class Nodes:
         self.before(host)
         if host in self.down:
             raise httpx.ConnectError("refused")
+        if request.url.path == "/readyz":
+            return httpx.Response(503 if host in self.not_ready else 200)
         return httpx.Response(204, headers={"Quorate-Context": host})
 
 
@@ -50,16 +57,101 @@ def test_clients_spread_over_the_urls_and_keep_their_nodes() -> None:
     assert [node_of(client) for client in clients] == first
 
 
-def test_clients_stay_spread_after_a_rolling_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def wait_a_minute(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Advances the monotonic clock, which otherwise stands still."""
+    now = 0.0
+
+    def advance() -> None:
+        nonlocal now
+        now += 60
+
+    monkeypatch.setattr("time.monotonic", lambda: now)
     monkeypatch.setattr("time.sleep", lambda _: None)
-    nodes = Nodes()
-    clients = [nodes.client() for _ in range(300)]
-    for nodes.down in HOSTS:
-        used = Counter(map(node_of, clients))
-    # The first node expects 29 % of the clients, and the last but one 9 %.
-    assert len(used) == len(HOSTS) - 1 and max(used.values()) < len(clients) / 2
+    return advance
+
+
+@pytest.fixture
+def inline_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Completes a probe before the request that has started it."""
+    monkeypatch.setattr(_sync.BlockingTransport, "spawn", lambda _, work: _sync.run(work))
+
+
+@pytest.mark.usefixtures("inline_probes")
+@pytest.mark.parametrize(("hosts", "dead"), [("ab", ""), ("abc", ""), ("abc", "c")])
+def test_clients_stay_spread_after_a_rolling_restart(
+    wait_a_minute: Callable[[], None], hosts: str, dead: str
+) -> None:
+    nodes = Nodes(hosts)
+    nodes.down = dead
+    clients = [nodes.client() for _ in range(60)]
+    before = [node_of(client) for client in clients]
+    assert set(before) == set(hosts) - set(dead)
+    for host in hosts:
+        nodes.down = host + dead
+        assert host not in map(node_of, clients)
+    nodes.down = dead
+    wait_a_minute()
+    assert [node_of(client) for client in clients] == before
+
+
+def test_the_clients_of_a_failed_node_move_to_different_nodes() -> None:
+    nodes = Nodes("abc")
+    clients = [nodes.client() for _ in range(150)]
+    affected = [client for client in clients if node_of(client) == "a"]
+    nodes.down = "a"
+    assert set(map(node_of, affected)) == {"b", "c"}
+
+
+@pytest.mark.usefixtures("urls_in_order", "inline_probes")
+def test_a_client_probes_rarely_and_returns_only_to_a_ready_node(
+    wait_a_minute: Callable[[], None],
+) -> None:
+    nodes = Nodes("ab")
+    client = nodes.client()
+    hosts: list[str] = []
+    nodes.before = hosts.append
+
+    def hosts_of_two_puts() -> str:
+        hosts.clear()
+        wait_a_minute()
+        node_of(client)
+        node_of(client)
+        return "".join(hosts)
+
+    assert hosts_of_two_puts() == "aa"
+    nodes.down = "a"
+    assert hosts_of_two_puts() == "abb"
     nodes.down = ""
-    assert Counter(map(node_of, clients)) == used
+    nodes.not_ready = "a"
+    assert hosts_of_two_puts() == "abb"
+    nodes.not_ready = ""
+    assert hosts_of_two_puts() == "aaa"
+
+
+@pytest.mark.usefixtures("urls_in_order")
+def test_no_request_waits_for_a_probe(wait_a_minute: Callable[[], None]) -> None:
+    nodes = Nodes("ab")
+    client = nodes.client()
+    nodes.down = "a"
+    assert node_of(client) == "b"
+    probes: queue.Queue[threading.Thread] = queue.Queue()
+    has_recovered = threading.Event()
+
+    def hang(host: str) -> None:
+        if host == "a":
+            probes.put(threading.current_thread())
+            has_recovered.wait(WAIT_MAX_S)
+
+    nodes.down = ""
+    nodes.before = hang
+    wait_a_minute()
+    assert node_of(client) == "b"
+    probe = probes.get(timeout=WAIT_MAX_S)
+    assert node_of(client) == "b"
+    has_recovered.set()
+    probe.join()
+    assert node_of(client) == "a"
 
 
 def test_forked_processes_spread_too() -> None:

@@ -30,6 +30,9 @@ class Nodes:
         self.client = Client(*nodes, transport=transport, timeout=0.5, token="secret")
 
     def _respond(self, request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/healthz":
+            # A proxy may not forward the request for the time.
+            return PROXY_503
         self.requests.append(request)
         response = self._responses[min(len(self.requests), len(self._responses)) - 1]
         if isinstance(response, Exception):
@@ -49,6 +52,7 @@ def rejection(status: int, **members: Any) -> httpx.Response:
 
 STORED = httpx.Response(204, headers={"Quorate-Context": "context"})
 TIMEOUT = rejection(504, may_have_written=True)
+PROXY_503 = httpx.Response(503, text="upstream connection reset")
 LOST = httpx.ReadError("the connection broke")
 FOUND = httpx.Response(
     200, headers={"Quorate-Context": "c", "ETag": '"d"', "Content-Type": "text/plain"}, text="x"
@@ -66,7 +70,12 @@ def increment(client: Client) -> None:
 
 @pytest.mark.parametrize(
     "failure",
-    [httpx.ConnectError("refused"), rejection(503), rejection(504, may_have_written=False)],
+    [
+        httpx.ConnectError("refused"),
+        rejection(503),
+        rejection(504, may_have_written=False),
+        httpx.Response(503, text="too many connections to this node or from this address"),
+    ],
 )
 def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Outcome) -> None:
     nodes = Nodes(failure, STORED)
@@ -76,7 +85,7 @@ def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Outcome) -> 
     assert nodes.requests[1].headers["Authorization"] == "Bearer secret"
 
 
-@pytest.mark.parametrize("failure", [TIMEOUT, LOST, httpx.Response(502, text="a proxy")])
+@pytest.mark.parametrize("failure", [TIMEOUT, LOST, httpx.Response(502, text="a proxy"), PROXY_503])
 def test_a_put_with_an_unknown_outcome_is_not_repeated(failure: Outcome) -> None:
     nodes = Nodes(failure, STORED)
     with pytest.raises((NoResponseError, ProblemError)) as raised:
@@ -85,8 +94,9 @@ def test_a_put_with_an_unknown_outcome_is_not_repeated(failure: Outcome) -> None
     assert nodes.hosts() == "a"
 
 
-def test_an_increment_is_repeated_under_the_same_id() -> None:
-    nodes = Nodes(TIMEOUT, LOST, COUNTED)
+@pytest.mark.parametrize("failure", [TIMEOUT, PROXY_503])
+def test_an_increment_is_repeated_under_the_same_id(failure: Outcome) -> None:
+    nodes = Nodes(failure, LOST, COUNTED)
     increment(nodes.client)
     first, second, third = [json.loads(request.content) for request in nodes.requests]
     assert (first.get("retry"), first["increment"]) == (None, 1)

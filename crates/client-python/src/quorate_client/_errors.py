@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from ._values import Entry
 
+# How a node's only 503 without a problem document begins, in all releases.
+TOO_MANY_CONNECTIONS = "too many connections to this node"
+
 
 class QuorateError(Exception):
     """The base class of request errors. Its attributes indicate whether a retry is safe."""
@@ -33,7 +36,10 @@ class ProblemError(QuorateError):
         self.document = document
         """The whole problem document, with members such as `needed` and `responded`."""
         # A proxy between client and node may send these statuses without a problem document.
-        is_unknown = is_write and self.status in (500, 502, 504)
+        # Some proxies also send 503 if the connection to the node breaks after the request.
+        is_from_node = self.kind or document["detail"].startswith(TOO_MANY_CONNECTIONS)
+        is_proxy_503 = self.status == 503 and not is_from_node
+        is_unknown = is_write and (self.status in (500, 502, 504) or is_proxy_503)
         self.is_outcome_unknown = document.get("may_have_written", is_unknown)
         self.is_retryable = self.status in (429, 502, 503, 504)
         self.is_timeout = document.get("timed_out", self.status in (408, 504))

@@ -1,4 +1,4 @@
-"""Node selection: each client tries the URLs in its own random order (decision 68)."""
+"""Node selection: each client prefers the URLs in its own random order (decision 68)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,17 @@ from collections.abc import Sequence
 
 # A node has failed once interrupted requests have waited this long for it without any response.
 SILENCE_MAX_S = 1.0
+# The mean time between probes of the nodes that a client has left. A node that is ready but fails
+# requests gets its clients back this often.
+PROBE_INTERVAL_S = 30.0
 
 
 class NodeSelector:
     """Selects one node, and keeps it until it fails. A node is an index into the shuffled URLs.
 
-    The clients of a failed node have different orders, so they move to different nodes.
+    The clients of a failed node have different orders, so they move to different nodes. They return
+    once a probe finds an earlier node ready. Otherwise they would gather on the nodes that have
+    been up the longest.
     """
 
     def __init__(self, urls: Sequence[str]) -> None:
@@ -26,11 +31,13 @@ class NodeSelector:
         self._silence_s = 0.0
         # Concurrent requests wait during the same time, which counts only once.
         self._counted_until = time.monotonic()
+        self._probe_at = next_probe_time()
 
     def current(self) -> int:
         # The workers of a forking server must not all use their parent's node.
         if self._process != os.getpid():
             self._urls = shuffled(self._urls)
+            self.select(0)
             self._process = os.getpid()
         return self._current
 
@@ -38,8 +45,20 @@ class NodeSelector:
         return self._urls[node % self.count]
 
     def select(self, node: int) -> None:
+        self._probe_at = next_probe_time()
         self._current = node % self.count
         self._reset_silence()
+
+    def take_due_probes(self) -> range:
+        """Returns the nodes to probe now, in order of preference, and schedules the next probes."""
+        if time.monotonic() < self._probe_at:
+            return range(0)
+        self._probe_at = next_probe_time()
+        return range(self.current())
+
+    def on_ready(self, node: int) -> None:
+        if node < self._current:
+            self.select(node)
 
     def on_response(self, node: int) -> None:
         if node == self._current:
@@ -53,8 +72,8 @@ class NodeSelector:
     def on_interruption(self, node: int, started: float) -> None:
         """Records that the caller has stopped waiting for an attempt.
 
-        One interruption says nothing about the node. But if the caller's timeout is shorter than
-        the client's, interruptions are the only sign that a node hangs.
+        If the caller's timeout is shorter than the client's, interruptions are the only sign that a
+        node hangs. So their waits add up, and the node fails at `SILENCE_MAX_S`.
         """
         if node != self._current:
             return
@@ -67,6 +86,11 @@ class NodeSelector:
     def _reset_silence(self) -> None:
         self._silence_s = 0.0
         self._counted_until = time.monotonic()
+
+
+def next_probe_time() -> float:
+    """The jitter keeps a node's clients from returning all at once."""
+    return time.monotonic() + PROBE_INTERVAL_S * random.SystemRandom().uniform(0.5, 1.5)
 
 
 def shuffled(urls: Sequence[str]) -> list[str]:

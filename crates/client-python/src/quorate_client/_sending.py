@@ -7,7 +7,7 @@ import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import PurePath
 from typing import Any
 
@@ -16,7 +16,7 @@ import httpx
 from . import _cluster
 from ._errors import NoResponseError, ProblemError, QuorateError, lacks_primary, problem
 from ._nodes import NodeSelector
-from ._op_id import OpIdGenerator
+from ._op_id import GeneratedId, OpIdClock
 from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
 
@@ -40,8 +40,11 @@ BACKOFF_MAX_S = 1.0
 # The retry budget, a token bucket with the same limits as in the Rust client.
 RETRIES_PER_REQUEST = 0.2
 RETRIES_BURST = 1_000.0
-# How often one request replaces an expired operation id. Once is enough if the nodes' clocks agree.
-OP_ID_REPLACEMENTS_MAX = 3
+
+# Public routes without side effects, for the time and for the readiness of a node.
+TIME_REQUEST = Request("GET", "/healthz", takes_timeout=False)
+PROBE_REQUEST = Request("GET", "/readyz", takes_timeout=False)
+PROBE_TIMEOUT_S = 1.0
 
 # The connection failed before the request was sent.
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
@@ -61,7 +64,7 @@ class Sender:
         self.timeout_s = TIMEOUT_DEFAULT_S if timeout is None else seconds(timeout)
         self._nodes = NodeSelector(urls)
         self._headers = _authorization(token)
-        self._op_ids = OpIdGenerator()
+        self._clock = OpIdClock()
         self._retries_left = RETRIES_BURST
         # The mean latency per route.
         self._latency_s: dict[tuple[str, int], float] = {}
@@ -79,10 +82,23 @@ class Sender:
         raised immediately if all other nodes are unreachable.
         """
         pool = self.transport.pool()
+        if nodes := self._nodes.take_due_probes():
+            # No thread or task can start while the interpreter or the event loop shuts down.
+            with suppress(RuntimeError):
+                self.transport.spawn(self._probe(pool, nodes))
         # Lock waiters must not fill the pool, which would block the holder's renewals.
         if request.wait_s:
             return await self._send(pool, request)
         return await pool.queue.run(lambda: self._send(pool, request))
+
+    async def _probe(self, pool: Pool, nodes: range) -> None:
+        """Returns to the first of these nodes that is ready. It runs in the background."""
+        for node in nodes:
+            deadline = time.monotonic() + PROBE_TIMEOUT_S
+            with suppress(QuorateError, httpx.HTTPError):
+                await self._attempt(pool, node, PROBE_REQUEST, deadline, PROBE_TIMEOUT_S)
+                self._nodes.on_ready(node)
+                return
 
     async def _send(self, pool: Pool, request: Request) -> httpx.Response:
         deadline = self.deadline(request.params)
@@ -96,38 +112,19 @@ class Sender:
         # The nodes to which the last connection failed.
         unreachable: set[int] = set()
         attempts = 0
-        op_id = self._op_ids.generate() if request.generates_op_id else None
-        replacements_left = OP_ID_REPLACEMENTS_MAX
+        op_id = GeneratedId(self._clock) if request.generates_op_id else None
         while True:
-            if op_id:
-                request = request.with_op_id(op_id)
             node = self._nodes.current()
             attempts += 1
-            # The backoff may end after the deadline.
-            left_s = max(deadline - time.monotonic(), 0.001)
-            limit_s = left_s + request.wait_s + GRACE_PERIOD_S
-            limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
-            if self._nodes.count > 1 and self._retries_left >= 1 and attempt_timeout_s < left_s:
-                limits.connect = attempt_timeout_s
-                if request.is_idempotent:
-                    limits.read = attempt_timeout_s
-                    # The id of an abandoned attempt cannot be replaced if it turns out to be wrong.
-                    if op_id and replacements_left and not self._op_ids.is_verified:
-                        limits.read = max(attempt_timeout_s, left_s / 2)
             try:
-                response = await self._attempt(pool, node, request, left_s, limits)
                 if op_id:
-                    self._op_ids.is_verified = True
-                return response
+                    await self._learn_time(pool, node, deadline, attempt_timeout_s)
+                    request = request.with_op_id(op_id.begin_attempt())
+                return await self._attempt(pool, node, request, deadline, attempt_timeout_s)
             except (NoResponseError, ProblemError) as error:
-                has_expired = op_id and self._op_ids.correct(op_id, error)
-                if has_expired and replacements_left and time.monotonic() < deadline:
-                    op_id = self._op_ids.generate()
-                    replacements_left -= 1
+                needs_new_id = op_id and op_id.on_failure(error)
+                if needs_new_id and time.monotonic() < deadline:
                     continue
-                if _may_have_applied(error):
-                    # The increment would count twice with another id.
-                    replacements_left = 0
                 rejection = error if isinstance(error, ProblemError) else rejection
                 if isinstance(error.__cause__, NOT_SENT):
                     unreachable.add(node)
@@ -156,9 +153,30 @@ class Sender:
             backoff_max = min(2 * backoff_max, BACKOFF_MAX_S)
             attempt_timeout_s *= 2
 
+    async def _learn_time(
+        self, pool: Pool, node: int, deadline: float, attempt_timeout_s: float
+    ) -> None:
+        """Gets a first `Date` header, because the id of a lost attempt cannot be replaced."""
+        if not self._clock.has_seen_response:
+            # An error response has the header too.
+            with suppress(ProblemError):
+                await self._attempt(pool, node, TIME_REQUEST, deadline, attempt_timeout_s)
+
+    def _limits(self, request: Request, left_s: float, attempt_timeout_s: float) -> httpx.Timeout:
+        """The timeouts of an attempt. They are short if another node could take over."""
+        limit_s = left_s + request.wait_s + GRACE_PERIOD_S
+        limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
+        if self._nodes.count > 1 and self._retries_left >= 1 and attempt_timeout_s < left_s:
+            limits.connect = attempt_timeout_s
+            if request.is_idempotent:
+                limits.read = attempt_timeout_s
+        return limits
+
     async def _attempt(
-        self, pool: Pool, node: int, request: Request, left_s: float, limits: httpx.Timeout
+        self, pool: Pool, node: int, request: Request, deadline: float, attempt_timeout_s: float
     ) -> httpx.Response:
+        # The backoff may end after the deadline.
+        left_s = max(deadline - time.monotonic(), 0.001)
         url = self._nodes.url(node)
         params = {name: value for name, value in request.params.items() if value is not None}
         params.pop("timeout", None)
@@ -178,7 +196,7 @@ class Sender:
                 headers=headers,
                 content=request.content,
                 json=request.json,
-                timeout=limits,
+                timeout=self._limits(request, left_s, attempt_timeout_s),
             )
         except (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError) as failure:
             is_unknown = request.is_write and not isinstance(failure, NOT_SENT)
@@ -199,6 +217,7 @@ class Sender:
             await pool.close()
             reason = "request ID mismatch; check for a caching proxy"
             raise no_response(url, request.is_write, reason)
+        self._clock.on_response(response.headers.get("Date", ""))
         if request.session:
             request.session.store(tokens, response.headers.get("Quorate-Session"))
         return _raise_for_problem(response, request.is_write)
@@ -271,12 +290,6 @@ def no_response(url: str, is_outcome_unknown: bool, reason: str) -> NoResponseEr
     outcome = "outcome unknown" if is_outcome_unknown else "not applied"
     text = f"no response from {_redact(url)} ({outcome}): {reason}"
     return NoResponseError(text, is_outcome_unknown)
-
-
-def _may_have_applied(error: QuorateError) -> bool:
-    """Whether a node may have applied the attempt. A proxy's rejection does not rule that out."""
-    is_from_proxy = isinstance(error, ProblemError) and not error.kind
-    return error.is_outcome_unknown or is_from_proxy
 
 
 def _should_retry(error: QuorateError) -> bool:
