@@ -122,6 +122,7 @@ def test_an_acquisition_that_arrives_after_its_release_is_released(
     url: str, locks: Bucket, key: str
 ) -> None:
     delayed: list[httpx.Request] = []
+    is_delivered = threading.Event()
 
     def delay_acquisition(request: httpx.Request) -> None:
         if request.method == "POST":
@@ -132,12 +133,82 @@ def test_an_acquisition_that_arrives_after_its_release_is_released(
         if delayed:
             with httpx.Client(trust_env=False) as http:
                 http.send(delayed.pop()).raise_for_status()
+            is_delivered.set()
 
     hooks = {"request": [delay_acquisition], "response": [deliver]}
     with pytest.raises(Interruption):
         Client(url, event_hooks=hooks).bucket("locks").lock(key, lease=3_600).acquire()
-    assert not delayed
+    assert is_delivered.wait(WAIT_MAX_S)
     until(lambda: not locks.get(key), "the lock is still held")
+
+
+def test_a_poll_that_arrives_after_the_waiter_has_left_is_released(
+    url: str, locks: Bucket, key: str
+) -> None:
+    polls: list[httpx.Request] = []
+    is_delivered = threading.Event()
+
+    def delay_second_poll(request: httpx.Request) -> None:
+        if request.method == "POST":
+            # Without this, each poll would take five seconds.
+            request.url = request.url.copy_set_param("wait", "1ms")
+            polls.append(request)
+            if len(polls) == 2:
+                raise Interruption
+
+    def deliver(response: httpx.Response) -> None:
+        if response.request.method == "DELETE" and not is_delivered.is_set():
+            with httpx.Client(trust_env=False, timeout=WAIT_MAX_S) as http:
+                http.send(polls[1])
+            is_delivered.set()
+
+    client = Client(url, event_hooks={"request": [delay_second_poll], "response": [deliver]})
+    with locks.lock(key):
+        with pytest.raises(Interruption):
+            client.bucket("locks").lock(key, lease=3_600).acquire()
+        assert is_delivered.wait(WAIT_MAX_S)
+        until(lambda: not locks.get_json(key)["waiters"], "the waiter is back")
+
+
+def test_an_interrupted_acquisition_does_not_wait_for_a_hung_release(
+    url: str, locks: Bucket, key: str
+) -> None:
+    has_returned = threading.Event()
+    waits: list[bool] = []
+
+    def hang_release(request: httpx.Request) -> None:
+        if request.method == "DELETE":
+            waits.append(has_returned.wait(WAIT_MAX_S))
+
+    def interrupt_acquisition(response: httpx.Response) -> None:
+        if response.request.method == "POST":
+            raise Interruption
+
+    hooks = {"request": [hang_release], "response": [interrupt_acquisition]}
+    with pytest.raises(Interruption):
+        Client(url, event_hooks=hooks).bucket("locks").lock(key, lease=3_600).acquire()
+    has_returned.set()
+    until(lambda: waits and not locks.get(key), "the lock is still held")
+    assert all(waits)
+
+
+def test_a_watch_loses_no_change_after_an_interruption_at_any_line(url: str, key: str) -> None:
+    bucket = Client(url, timeout=WAIT_MAX_S).bucket("client-test")
+
+    def interrupt(step: int) -> bool:
+        prefix = f"{key}/{step}/"
+        with bucket.watch_prefix(prefix) as watch:
+            seen = next(watch)
+            bucket.put(prefix + "a", "x", w="all")
+            with interrupted(step, "quorate_client._watch") as place:
+                seen |= next(watch)
+            bucket.put(prefix + "b", "x", w="all")
+            while prefix + "b" not in seen:
+                seen |= next(watch)
+        assert prefix + "a" in seen, place
+        return bool(place)
+
+    without_deadlock(interrupt)
 
 
 def test_a_watch_reports_a_delete_after_an_interruption_at_any_line(url: str, key: str) -> None:
@@ -233,12 +304,11 @@ def test_a_waiter_that_is_cancelled_twice_leaves_the_lock_queue(
                     await asyncio.sleep(0)
 
         async with AsyncClient(url, event_hooks={"request": [cancel_first_delete]}) as client:
-            waiter = asyncio.create_task(client.bucket("locks").lock(key).acquire())
+            waiter = asyncio.create_task(client.bucket("locks").lock(key, lease=3_600).acquire())
             await asyncio.to_thread(until, waiters, "no waiter")
             waiter.cancel()
             await asyncio.wait([waiter])
             await asyncio.to_thread(until, lambda: not waiters(), "the waiter has stayed")
-            assert len(deletes) >= 2, "the waiter has only expired"
 
     with locks.lock(key):
         asyncio.run(cancel())

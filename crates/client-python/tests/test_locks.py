@@ -153,15 +153,16 @@ def test_a_timeout_names_the_holder_and_leaves_the_queue(url: str, locks: Bucket
 def test_a_cancellation_leaves_the_queue(url: str, locks: Bucket, key: str) -> None:
     async def cancel() -> None:
         async with AsyncClient(url) as client:
-            waiter = asyncio.create_task(client.bucket("locks").lock(key, name="a").acquire())
+            lock = client.bucket("locks").lock(key, lease=3_600, name="a")
+            waiter = asyncio.create_task(lock.acquire())
             await asyncio.to_thread(wait_for_queue, locks, key, "a")
             waiter.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiter
+            await asyncio.to_thread(wait_for_queue, locks, key, "")
 
     with locks.lock(key):
         asyncio.run(cancel())
-        assert locks.get_json(key)["waiters"] == []
 
 
 def test_a_holder_whose_renewal_hangs_learns_of_the_loss(url: str, locks: Bucket, key: str) -> None:

@@ -43,6 +43,10 @@ CLOCK_INTERVAL_S = 0.1
 BACKOFF_S = 0.1
 # How long a release is retried.
 RELEASE_TIMEOUT_S = 5.0
+# How long an interrupted acquisition waits for its release, in case the process exits next.
+ABANDON_WAIT_S = 0.2
+# How often it checks whether the release is done.
+ABANDON_POLL_INTERVAL_S = 0.005
 
 
 class Timestamp:
@@ -96,6 +100,8 @@ class LockAcquisition:
         self._request_timeout_s = min(max(lease_s / 4, 1.0), 5.0)
         self._id = secrets.token_hex(16)
         self._name = f"{socket.gethostname():.64} (pid {os.getpid()})" if name is None else name
+        # Whether a node has confirmed a release that ran in the background.
+        self._is_released = False
 
     async def acquire(self, timeout_s: float) -> tuple[int, Lease]:
         """Returns the fencing token and the lease. After an exception, call `abandon`."""
@@ -165,28 +171,32 @@ class LockAcquisition:
     async def abandon(self, may_be_in_flight: bool) -> None:
         """Leaves the queue, or releases the lock. If this fails, others wait for one lease.
 
-        An acquisition that is in flight may arrive after the release, which is then repeated.
+        After an interruption, it returns soon even if the node hangs, because the caller's own
+        timeout may have expired.
         """
-        try:
-            with suppress(QuorateError):
-                if await self._send_as_holder("DELETE"):
-                    return
-        except BaseException:
-            self.release_in_background()
-            raise
-        if may_be_in_flight:
-            self.release_in_background()
+        self.release_in_background(may_be_in_flight)
+        wait_s = ABANDON_WAIT_S if may_be_in_flight else self._request_timeout_s
+        deadline = time.monotonic() + wait_s
+        while not self._is_released and time.monotonic() < deadline:
+            await self._transport.sleep(ABANDON_POLL_INTERVAL_S)
 
-    def release_in_background(self) -> None:
-        """Repeats the release with exponential backoff, until it has found the acquisition."""
+    def release_in_background(self, may_be_in_flight: bool) -> None:
+        """Retries the release with exponential backoff.
+
+        A request to acquire that is in flight may arrive after any release, even one that has found
+        an earlier queue entry. So the release is then repeated regardless of its result.
+        """
 
         async def release() -> None:
             backoff_s = BACKOFF_S
-            while backoff_s < RELEASE_TIMEOUT_S:
-                await self._transport.sleep(backoff_s)
+            while True:
                 with suppress(Exception):
-                    if await self._send_as_holder("DELETE"):
-                        return
+                    await self._send_as_holder("DELETE")
+                    self._is_released = True
+                is_final = self._is_released and not may_be_in_flight
+                if is_final or backoff_s >= RELEASE_TIMEOUT_S:
+                    return
+                await self._transport.sleep(backoff_s)
                 backoff_s *= 2
 
         # No thread or task can start while the interpreter or the event loop shuts down.
@@ -271,8 +281,10 @@ class AsyncLock:
             # The `ValueError` for a wrong bucket, key or name is caused by a rejection.
             cause = error.__cause__ if isinstance(error, ValueError) else error
             is_rejected = isinstance(cause, QuorateError) and not cause.is_outcome_unknown
-            # A single attempt does not join the queue, and a closed coroutine cannot await.
-            if (self._timeout_s or not is_rejected) and not isinstance(error, GeneratorExit):
+            # A single attempt does not join the queue.
+            may_have_entry = self._timeout_s > 0 or not is_rejected
+            can_await = not isinstance(error, GeneratorExit)
+            if may_have_entry and can_await:
                 await claim.abandon(may_be_in_flight=not is_rejected)
             raise
 
@@ -314,7 +326,7 @@ class AsyncLock:
         except BaseException:
             holding.lease.end()
             self._holding = None
-            holding.claim.release_in_background()
+            holding.claim.release_in_background(may_be_in_flight=False)
             raise
 
     def _acquired(self) -> HeldLock:

@@ -23,13 +23,17 @@ Changes = dict[str, Entry]
 class AsyncWatch(Generic[T]):
     """An iterator over changes. It holds a dedicated connection until closed.
 
-    It is cancellation-safe: the next call reconnects, and no change is lost.
+    It is cancellation-safe: the next call reconnects, and no change is lost. Only an exception from
+    a signal handler can lose one, while a call is already returning it.
     """
 
     def __init__(self, sender: Sender, request: Request, select: Callable[[Changes], T]) -> None:
         self._sender, self._request, self._select = sender, request, select
         # The existing keys, as last reported to the caller.
         self._entries: Changes = {}
+        # At most one result that the caller has not got yet, with its changes. It is a list because
+        # `pop` removes and returns it in one step.
+        self._pending: list[tuple[T, Changes]] = []
         self._last_id = ""
         self._failures = 0
         self._has_started = self._is_closed = False
@@ -43,7 +47,12 @@ class AsyncWatch(Generic[T]):
         deadline, backoff_max = self._sender.deadline({}), BACKOFF_INITIAL_S
         while not self._is_closed:
             try:
-                return self._select(await self._next_changes())
+                if not self._pending:
+                    changes = await self._next_changes()
+                    self._pending.append((self._select(changes), changes))
+                _, changes = self._pending[0]
+                self._record(changes)
+                return self._pending.pop()[0]
             except BaseException as error:
                 self._updates = None
                 await self._connection.aclose()
@@ -74,17 +83,19 @@ class AsyncWatch(Generic[T]):
             changes = {
                 key: now for key, now in keys.items() if now != self._entries.get(key, absent(key))
             }
-            # In this order, an interruption never makes the watch forget an existing key.
-            for key, now in changes.items():
-                if now:
-                    self._entries[key] = now
-                else:
-                    self._entries.pop(key, None)
             self._last_id = last_id or self._last_id
             if changes or not self._has_started:
-                self._has_started = True
                 return changes
         raise StopAsyncIteration
+
+    def _record(self, changes: Changes) -> None:
+        """Records changes as reported. It is idempotent, so an interrupted call can be repeated."""
+        for key, now in changes.items():
+            if now:
+                self._entries[key] = now
+            else:
+                self._entries.pop(key, None)
+        self._has_started = True
 
     async def close(self) -> None:
         """Closes the watch, and stops any iteration in another thread or task."""

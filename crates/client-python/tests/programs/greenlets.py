@@ -63,7 +63,7 @@ def lock_waiter(url: str, key: str) -> None:
 
     def wait() -> None:
         try:
-            locks.lock(key).acquire()
+            locks.lock(key, lease=3_600).acquire()
         except gevent.Timeout:
             pass
 
@@ -72,7 +72,9 @@ def lock_waiter(url: str, key: str) -> None:
         while not locks.get_json(key)["waiters"]:
             gevent.sleep(0.01)
         waiter.kill(gevent.Timeout())
-        assert locks.get_json(key)["waiters"] == []
+        with gevent.Timeout(WAIT_MAX_S):
+            while locks.get_json(key)["waiters"]:
+                gevent.sleep(0.01)
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

@@ -28,6 +28,7 @@ def interrupt(_: int, frame: FrameType | None) -> None:
     """Raises an exception once, if the signal has arrived in a module of `target`."""
     global target
     if target and frame and frame.f_globals["__name__"].startswith(target):
+        interrupted.add(target)
         target = None
         raise Interruption
 
@@ -44,6 +45,7 @@ bucket = Client(url, timeout=30).bucket("client-test")
 bucket.put(key, "value", w="all")
 done = threading.Event()
 target: tuple[str, ...] | None = None
+interrupted: set[tuple[str, ...]] = set()
 signal.signal(signal.SIGALRM, interrupt)
 
 with ThreadPoolExecutor(1) as threads:
@@ -59,3 +61,4 @@ with ThreadPoolExecutor(1) as threads:
     done.set()
     other.result()
 assert bucket.get(key).text() == "value"
+assert interrupted == set(TARGETS), f"signals have interrupted only {interrupted}"
