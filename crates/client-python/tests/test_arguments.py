@@ -189,3 +189,13 @@ def test_a_password_in_a_url_appears_in_no_error(scheme: str) -> None:
     with pytest.raises((ValueError, NoResponseError), match="127.0.0.1:9") as raised:
         Client(f"{scheme}ada:secret@127.0.0.1:9", timeout=0.01).buckets()
     assert "secret" not in repr(raised.value)
+
+
+@pytest.mark.parametrize(
+    "meta", [{"note": "two\nlines"}, {"note": "x\n"}, {"note": " padded"}, {"a name": "x"}]
+)
+def test_a_put_rejects_metadata_that_no_header_can_hold(
+    client: Client, key: str, meta: dict[str, str]
+) -> None:
+    with pytest.raises(ValueError, match="invalid metadata .* batch"):
+        client.bucket("client-test").put(key, "x", meta=meta)

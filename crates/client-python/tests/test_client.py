@@ -592,7 +592,9 @@ def test_a_get_returns_metadata_that_no_header_can_hold(
         assert (value.data, value.meta) == (b"x", meta)
 
 
-def test_a_session_reads_again_if_the_value_changes_before_its_metadata(url: str, key: str) -> None:
+def test_a_session_reads_again_if_the_value_changes_before_its_metadata(
+    url: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def put(text: str) -> None:
         operation: Any = {"op": "put", "bucket": "client-test", "key": key, "value": text}
         operation["meta"] = {"note": f"{text}\n"}
@@ -606,8 +608,12 @@ def test_a_session_reads_again_if_the_value_changes_before_its_metadata(url: str
         if len(methods) == 2:
             put("second")
 
+    async def back_off(_: float) -> None:
+        methods.append("backoff")
+
     put("first")
     with Client(url, event_hooks={"request": [overwrite_once]}) as client:
+        monkeypatch.setattr(client._inner._sender.transport, "sleep", back_off)
         [value] = client.in_session(Session()).bucket("client-test").get(key).siblings
     assert (value.data, value.meta) == (b"second", {"note": "second\n"})
-    assert methods == ["GET", "POST"] * 2
+    assert methods == ["GET", "POST", "backoff", "GET", "POST"]

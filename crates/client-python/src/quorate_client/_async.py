@@ -214,7 +214,10 @@ class AsyncBucket:
         Metadata that no HTTP header can hold takes another request, with its own `timeout`.
         """
         check_options(options, GetOptions)
-        for _ in range(METADATA_ATTEMPTS_MAX):
+        for attempt in range(METADATA_ATTEMPTS_MAX):
+            if attempt:
+                backoff_max = min(UPDATE_BACKOFF_INITIAL_S * 2**attempt, UPDATE_BACKOFF_MAX_S)
+                await self._client._sender.transport.sleep(random.uniform(0, backoff_max))
             response = await self._send("GET", "keys", key, options)
             entry = _values.parse_get(key, response)
             if "quorate-missing-meta" not in response.headers:

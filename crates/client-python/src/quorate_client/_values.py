@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -14,6 +15,9 @@ import httpx
 from ._errors import SiblingsError
 
 META_PREFIX = "quorate-meta-"
+# The syntax of headers (RFC 9110): a value has no control characters or surrounding whitespace.
+HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+NOT_IN_HEADER_VALUE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]|^[ \t]|[ \t]$")
 
 
 @dataclass(frozen=True)
@@ -175,7 +179,13 @@ def decode_json(key: str, value: Value) -> Any:
 
 
 def encode_meta(meta: Mapping[str, str]) -> dict[str, bytes]:
-    """The headers for metadata."""
+    """The headers for metadata. Raises `ValueError` if a header cannot hold an entry."""
+    for name, text in meta.items():
+        if not HEADER_NAME.fullmatch(META_PREFIX + name) or NOT_IN_HEADER_VALUE.search(text):
+            raise ValueError(
+                f"invalid metadata {name!r}: an HTTP header cannot hold its name or value; "
+                "put it in a batch"
+            )
     return {META_PREFIX + name: text.encode() for name, text in meta.items()}
 
 
