@@ -19,6 +19,9 @@ use crate::space::{has_space_to_compact, numeric_property};
 /// The flush waits for this many calls of `start_due_compactions` after the last range delete, so
 /// that all ranges of a bucket share one compaction. A node makes one call per second.
 const DEBOUNCE_CALLS: u8 = 3;
+/// The calls of `start_due_compactions` between the end of a merge of small tables and the next
+/// one. The C API does not report a failed merge, which would otherwise be repeated every second.
+const CALLS_BETWEEN_MERGES: u8 = 60;
 /// A column family whose tables take up to this size gets a manual compaction. This is four times
 /// the deleted data that RocksDB may leave behind: two full levels, or 512 MiB.
 const TABLE_BYTES_MAX: u64 = 2 << 30;
@@ -43,6 +46,7 @@ pub(crate) struct Compactor {
     db: Arc<DB>,
     file_limit: FileLimit,
     places: [TombstoneLocation; Family::ALL.len()],
+    calls_until_merge: u8,
     /// The thread's errors are ignored, because the next write reports them.
     thread: Option<JoinHandle<Result<(), Error>>>,
 }
@@ -54,6 +58,7 @@ impl Compactor {
             file_limit,
             // The previous process may have exited before it compacted its range tombstones.
             places: [TombstoneLocation::Files; Family::ALL.len()],
+            calls_until_merge: 0,
             thread: None,
         }
     }
@@ -74,6 +79,8 @@ impl Compactor {
         if self.is_running() {
             return;
         }
+        self.calls_until_merge = self.calls_until_merge.saturating_sub(1);
+        let may_merge = self.calls_until_merge == 0;
         let mut places = self.places;
         let mut needs_flush = false;
         let mut families = Vec::new();
@@ -85,11 +92,13 @@ impl Compactor {
             if *location == TombstoneLocation::Files && should_compact(&self.db, family, disk) {
                 *location = TombstoneLocation::Nowhere;
                 families.push(family);
-            } else if self
-                .file_limit
-                .has_too_many_tables(&self.db, column(&self.db, family))
+            } else if may_merge
+                && self
+                    .file_limit
+                    .has_too_many_tables(&self.db, column(&self.db, family))
                 && has_space_to_compact(&self.db, family, disk)
             {
+                self.calls_until_merge = CALLS_BETWEEN_MERGES;
                 families.push(family);
             }
         }
@@ -101,7 +110,7 @@ impl Compactor {
         let spawned = Builder::new()
             .name("compactor".to_owned())
             .spawn(move || flush_and_compact(&db, needs_flush, &families, file_limit));
-        // If no thread can be started, the next call tries again.
+        // If no thread can be started, a later call tries again.
         if let Ok(thread) = spawned {
             self.places = places;
             self.thread = Some(thread);

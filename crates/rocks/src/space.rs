@@ -179,13 +179,20 @@ fn collect_garbage(
     // A collection stops at half of the threshold that has started it.
     let divisor = if is_collecting { 2 } else { 1 };
     let has_garbage = garbage > garbage_threshold(bytes, disk) / divisor;
+    let has_too_many_files = files > file_limit.blob_files_max(db, family) / divisor;
     // A collection is certain to reduce the number of files only if its cutoff covers all of them.
-    let needs_merge =
-        bytes <= disk.free_bytes / 2 && files > file_limit.blob_files_max(db, family) / divisor;
+    let covers_all_files = *cutoff >= 1.0;
+    let has_space_to_merge = if covers_all_files {
+        // A merge takes up to one copy of the live values. It started with room for two, so only
+        // other writes can stop it here.
+        bytes.saturating_sub(garbage) <= disk.free_bytes
+    } else {
+        bytes <= disk.free_bytes / 2
+    };
+    let needs_merge = has_too_many_files && has_space_to_merge;
     let collects = has_garbage || needs_merge || is_purging;
-    // Detect a stalled collection: the cutoff covers no file, or too few for a merge.
-    let has_stalled =
-        is_collecting && (*cutoff * (files as f64) < 1.0 || (needs_merge && *cutoff < 1.0));
+    let covers_no_file = *cutoff * (files as f64) < 1.0;
+    let has_stalled = is_collecting && (covers_no_file || (needs_merge && !covers_all_files));
     if collects == is_collecting && !has_stalled {
         return Ok(());
     }

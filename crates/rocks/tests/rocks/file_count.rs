@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_rocks::Rocks;
-use quorate_storage::{Batch, Family, Storage};
+use quorate_storage::{Batch, DiskSpace, Family, Storage};
 use tempfile::tempdir;
 
 use crate::large_values::{ENOUGH, commit, files, noise, open, wait_until};
@@ -71,4 +71,41 @@ fn small_blob_files_without_garbage_are_merged() {
     let rocks = flush_rows(dir.path(), &families, 60, 20_000);
     wait_for_merge(&rocks, dir.path(), "blob", 59);
     assert_rows(&rocks, &families, 60);
+}
+
+/// A merge itself takes free space, until it deletes the old files.
+#[test]
+#[ignore = "slow"]
+fn blob_merge_continues_with_less_space_than_it_needs_to_start() {
+    const TABLES: u8 = 12;
+    const BLOB_FILES_PER_TABLE: u8 = 8;
+    const VALUE_BYTES: usize = 20_000;
+    let dir = tempdir().unwrap();
+    for table in 0..TABLES {
+        for row in 0..BLOB_FILES_PER_TABLE {
+            let mut rocks = open(dir.path());
+            wait_until(|| rocks.stats().level0_files < 4, "no compaction");
+            let mut batch = Batch::new();
+            // This key makes the flushes overlap, so that RocksDB compacts them into one table.
+            batch.put(Family::Records, vec![table], "small");
+            batch.put(Family::Records, vec![table, row], noise(0, VALUE_BYTES));
+            commit(&mut rocks, batch);
+            rocks.close().unwrap();
+        }
+    }
+    let rocks = open(dir.path());
+    wait_until(|| rocks.stats().level0_files < 4, "no compaction");
+    let old_blobs = files(dir.path(), "blob");
+    rocks.free_space(ENOUGH);
+    wait_until(|| files(dir.path(), "blob") != old_blobs, "no merge");
+
+    let disk = DiskSpace {
+        free_bytes: (old_blobs.len() * VALUE_BYTES * 3 / 2) as u64,
+        is_nearly_full: false,
+    };
+    let is_merged = || {
+        rocks.free_space(disk);
+        files(dir.path(), "blob").len() <= TABLES_MAX + usize::from(TABLES)
+    };
+    wait_until(is_merged, "the merge has stopped");
 }
