@@ -1,7 +1,9 @@
 //! Memtable flushes, after which recovery no longer needs the existing WAL files.
 //!
-//! A failed database is never flushed. RocksDB would start a new WAL file even then. If it had just
-//! failed to create another one, the next open would take the broken chain of files for a loss.
+//! No flush is requested once a write is known to have failed. RocksDB would start a new WAL file
+//! even then. If it had just failed to create another one, the next open would take the broken
+//! chain of files for a loss. This can still happen if another thread fails between the check and
+//! the flush. RocksDB also flushes by itself when it resumes after a full disk (decision 66).
 
 use quorate_storage::Family;
 use rocksdb::{CompactOptions, DB, Error, FlushOptions};

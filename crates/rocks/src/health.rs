@@ -12,6 +12,7 @@ pub(crate) fn check_health(db: &DB) -> Result<(), Error> {
     options.disable_wal(true);
     options.set_no_slowdown(true);
     match db.write_opt(WriteBatch::default(), &options) {
+        // `Incomplete` reports a write stall. RocksDB checks for errors first, so it has none.
         Err(error) if error.kind() == ErrorKind::Incomplete => Ok(()),
         result => result,
     }
