@@ -13,12 +13,12 @@ use crate::space::numeric_property;
 pub(crate) const LAST_RUN: &str = "LAST_RUN";
 
 /// The combined size of a blob file's header and footer, in bytes.
-const BLOB_FILE_OVERHEAD: u64 = 62;
+pub(crate) const BLOB_FILE_OVERHEAD: u64 = 62;
 
 /// A table or blob file that the MANIFEST references.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct DataFile {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     bytes: u64,
 }
 

@@ -32,6 +32,7 @@ mod file_limit;
 mod files;
 mod flush;
 mod health;
+mod incomplete_blobs;
 mod integrity;
 mod live_options;
 mod log;
@@ -60,6 +61,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadO
 use committer::{Committer, QueuedBatch};
 use directory::{Directory, io_error};
 use file_limit::FileLimit;
+use incomplete_blobs::delete_incomplete_blobs;
 use integrity::{LastRun, LiveFiles, Verified, WalState};
 use log::RocksLog;
 use options::WalRecovery;
@@ -163,7 +165,12 @@ impl Rocks {
         let mut directory = Directory::claim(dir, supported)?;
         let path = directory.database_path();
         let recovery = if !directory.is_fresh() {
-            verify_and_report_loss(&directory, &options, on_loss)?.recovery
+            let verified = verify_and_report_loss(&directory, &options, on_loss)?;
+            // This precedes the recovery, which may need the space.
+            if let Err(error) = delete_incomplete_blobs(&verified.db) {
+                tracing::warn!(%error, "failed to delete incomplete blob files");
+            }
+            verified.recovery
         } else if path.exists() {
             // Skip the WAL checks for a new database. It has no commits, and an interrupted
             // creation may have left no WAL file.

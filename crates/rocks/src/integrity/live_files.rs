@@ -75,6 +75,9 @@ impl LiveFiles {
         let damaged_wal = self.find_damaged_wal(db).unwrap_or(None);
         if let Some(wal) = damaged_wal.or(stale_wal) {
             flush_all(db).map_err(rocksdb::Error::into_string)?;
+            // Record the new WAL file now. If it is replaced and gets a successor before the next
+            // check, the probe cannot tell. Any damage found here is left to that check.
+            let _ = self.find_damaged_wal(db);
             tracing::error!(
                 file = %wal.display(),
                 "write-ahead log was deleted, truncated or replaced, and its data was saved from \

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
@@ -45,6 +46,8 @@ enum NextStep {
     Nothing,
     Write,
     Reclaim,
+    /// Gives RocksDB time to resume by itself, and then writes and reclaims space.
+    Resume,
 }
 
 const DURABILITIES: [Durability; 2] = [Durability::Fsync, Durability::Os];
@@ -54,7 +57,16 @@ const WORKLOADS: [Workload; 4] = [
     Workload::Reclamation,
     Workload::Shutdown,
 ];
-const NEXT_STEPS: [NextStep; 3] = [NextStep::Nothing, NextStep::Write, NextStep::Reclaim];
+const NEXT_STEPS: [NextStep; 4] = [
+    NextStep::Nothing,
+    NextStep::Write,
+    NextStep::Reclaim,
+    NextStep::Resume,
+];
+
+/// RocksDB sleeps for a second after a failed background job. Only a write could tell whether it
+/// has resumed since, but a write that comes too early fails the engine.
+const RESUME_WAIT: Duration = Duration::from_millis(1500);
 
 /// The parameters of a child process. `failing_disk.c` describes those of the fault.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +79,7 @@ struct Trial {
     index: usize,
     lasts: bool,
     delay: Duration,
+    resume_wait: Duration,
 }
 
 impl Trial {
@@ -81,6 +94,7 @@ impl Trial {
             index: 0,
             lasts: false,
             delay: Duration::ZERO,
+            resume_wait: RESUME_WAIT,
         }
     }
 }
@@ -162,11 +176,30 @@ fn stored_commits(rocks: &Rocks) -> Fallible<u32> {
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Checks that a directory opens, and that its families agree on all acknowledged commits.
+/// Opens the blob files whose footer is missing. A footer starts with the header's magic number.
+fn incomplete_blobs(dir: &Path) -> Fallible<Vec<File>> {
+    let mut incomplete = Vec::new();
+    for path in files(dir, "blob") {
+        let bytes = fs::read(&path)?;
+        if bytes.len() < 62 || bytes[bytes.len() - 32..][..4] != bytes[..4] {
+            incomplete.push(File::open(path)?);
+        }
+    }
+    Ok(incomplete)
+}
+
+/// Checks that a directory opens, that this deletes its incomplete blob files, and that its
+/// families agree on all acknowledged commits.
 fn verify(dir: &Path, acknowledged: u32) -> Fallible<()> {
+    let incomplete = incomplete_blobs(dir)?;
     let on_loss = |loss: &DataLoss| Err(std::io::Error::other(format!("{loss:?}")));
     let options = options(Durability::Os);
     let rocks = Rocks::open(dir, READABLE, options, &on_loss, Box::new(drop))?;
+    for blob in incomplete {
+        if blob.metadata()?.nlink() > 0 {
+            return Err("an incomplete blob file remains".into());
+        }
+    }
     let commits = stored_commits(&rocks)?;
     let leaves = rocks.scan(Family::Trees, b"", None, usize::MAX)?.len();
     if commits < acknowledged || leaves != commits as usize {
@@ -190,7 +223,15 @@ fn parameter<T: std::fmt::Debug>(variable: &str, choices: impl IntoIterator<Item
         .unwrap()
 }
 
-/// The child process of a trial. It adds its progress to the trace.
+/// The entry point of a trial's child process. Does nothing in an ordinary test run.
+#[test]
+fn child_process_main() {
+    if let Some(dir) = env::var_os("FAULT_DIR") {
+        run_child(Path::new(&dir));
+    }
+}
+
+/// Runs a trial's workload, and adds its progress to the trace.
 fn run_child(dir: &Path) {
     let trace_path = PathBuf::from(env::var_os("FAULT_TRACE").unwrap());
     let has_fault = || fs::read_to_string(&trace_path).unwrap().contains("FAILS");
@@ -239,6 +280,16 @@ fn run_child(dir: &Path) {
             NextStep::Nothing => {}
             NextStep::Write => engine.write(1),
             NextStep::Reclaim => engine.reclaim(),
+            NextStep::Resume => {
+                let wait_ms = env::var("RESUME_WAIT_MS").unwrap().parse().unwrap();
+                thread::sleep(Duration::from_millis(wait_ms));
+                engine.write(1);
+                engine.reclaim();
+                engine.write(1);
+                if !engine.has_failed {
+                    trace.write_all(b"resumed\n").unwrap();
+                }
+            }
         }
     }
     trace.write_all(b"shutdown\n").unwrap();
@@ -248,9 +299,6 @@ fn run_child(dir: &Path) {
 
 #[test]
 fn child_process_works_without_a_fault() {
-    if let Some(dir) = env::var_os("FAULT_DIR") {
-        return run_child(Path::new(&dir));
-    }
     let trial = Trial::new(Workload::Shutdown, "no such operation");
     let trace = Fixture::new(trial.workload).run(trial);
     assert!(trace.contains("rename /db/LAST_RUN\n"), "{trace}");
@@ -295,14 +343,12 @@ impl Fixture {
         let scratch = tempdir().unwrap();
         let trace_path = scratch.path().join("trace");
         let output = Command::new(env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "failed_writes::child_process_works_without_a_fault",
-            ])
+            .args(["--exact", "failed_writes::child_process_main"])
             .env("LD_PRELOAD", self.library.path().join("disk.so"))
             .env("DURABILITY", format!("{:?}", trial.durability))
             .env("WORKLOAD", format!("{:?}", trial.workload))
             .env("NEXT_STEP", format!("{:?}", trial.next_step))
+            .env("RESUME_WAIT_MS", trial.resume_wait.as_millis().to_string())
             .env("FAULT_DIR", &dir)
             .env("FAULT_TRACE", &trace_path)
             .env("FAULT_ERRNO", trial.errno.raw_os_error().to_string())
@@ -327,6 +373,23 @@ fn run_with_fault(trial: Trial) -> String {
     let trace = Fixture::new(trial.workload).run(trial);
     assert!(trace.contains("FAILS"), "{trace}");
     trace
+}
+
+/// Repeats a trial with longer and longer waits, until `wanted` follows the fault in its trace.
+fn run_until_fault_precedes(wanted: &str, mut trial: Trial) {
+    loop {
+        let trace = run_with_fault(trial);
+        let (_, after_fault) = trace.split_once("FAILS").unwrap();
+        if after_fault.contains(wanted) {
+            return;
+        }
+        assert!(
+            trial.resume_wait < TIMEOUT,
+            "no {wanted:?} after the fault:\n{trace}"
+        );
+        trial.delay *= 2;
+        trial.resume_wait *= 2;
+    }
 }
 
 const MANIFEST_WRITE: &str = "write /db/MANIFEST";
@@ -366,13 +429,54 @@ fn shutdown_after_a_failed_manifest_write_keeps_the_new_table() {
 fn manifest_write_that_fails_while_an_option_is_set_keeps_the_new_table() {
     let trial = last_operation_fails(Workload::Flush, MANIFEST_SYNC);
     for errno in [Errno::IO, Errno::NOSPC] {
-        run_with_fault(Trial {
+        let trial = Trial {
             errno,
             next_step: NextStep::Reclaim,
             delay: Duration::from_millis(300),
             ..trial
-        });
+        };
+        // If the write fails before the engine's first check, no option is set.
+        run_until_fault_precedes("create /db/OPTIONS", trial);
     }
+}
+
+#[test]
+fn writes_survive_after_rocksdb_resumes_from_a_failed_background_job() {
+    for trial in [
+        Trial::new(Workload::Flush, ".sst"),
+        last_operation_fails(Workload::Flush, MANIFEST_WRITE),
+        last_operation_fails(Workload::Compaction, MANIFEST_SYNC),
+    ] {
+        let trial = Trial {
+            next_step: NextStep::Resume,
+            lasts: false,
+            ..trial
+        };
+        run_until_fault_precedes("resumed\n", trial);
+    }
+}
+
+#[test]
+fn start_deletes_the_blob_file_of_a_failed_garbage_collection() {
+    let workload = Workload::Reclamation;
+    let trace = Fixture::new(workload).run(Trial::new(workload, "no such operation"));
+    let needs_space = ["create", "write", "sync", "truncate"];
+    let operations: Vec<_> = trace
+        .lines()
+        .filter(|line| line.ends_with(".blob"))
+        .filter_map(|line| line.split(' ').next())
+        .filter(|operation| needs_space.contains(operation))
+        .collect();
+    // The flush creates the first blob file, and the collection the second one.
+    let second_creation = 1 + operations[1..]
+        .iter()
+        .position(|op| *op == "create")
+        .unwrap();
+    run_with_fault(Trial {
+        index: second_creation + 1,
+        lasts: true,
+        ..Trial::new(workload, ".blob")
+    });
 }
 
 #[test]

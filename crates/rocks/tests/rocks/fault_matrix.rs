@@ -420,6 +420,48 @@ fn repeated_log_rotation_is_repaired() {
 }
 
 #[test]
+fn rescue_wal_that_is_replaced_and_closed_before_the_next_check_is_repaired() {
+    let mut writer = Writer::open(tempdir().unwrap(), 0, Durability::Fsync);
+    writer.write(2).unwrap();
+    replace_by_copy(&newest(writer.dir.path(), ".log"));
+    writer.tick(1).unwrap();
+    replace_by_copy(&newest(writer.dir.path(), ".log"));
+    writer.write(60).unwrap();
+    wait_until(|| writer.rocks.stats().level0_files == 2);
+    writer.tick(1).unwrap();
+    assert_eq!(writer.crash_image().open_after(|_| ()), Outcome::Intact);
+}
+
+#[test]
+fn start_keeps_a_referenced_blob_file_with_a_damaged_footer() {
+    let image = Writer::new(Durability::Fsync).stop();
+    let blob = newest(image.dir.path(), ".blob");
+    edit(&blob)
+        .write_all_at(&[0; 32], length(&blob) - 32)
+        .unwrap();
+    let _writer = Writer::open(image.dir, image.commits, Durability::Fsync);
+    assert!(blob.exists());
+}
+
+#[test]
+fn refused_start_keeps_incomplete_blob_files() {
+    let image = Writer::new(Durability::Fsync).stop();
+    let dir = image.dir.path();
+    let blob = newest(dir, ".blob");
+    edit(&blob).set_len(length(&blob) / 2).unwrap();
+    inject(dir, "`MANIFEST`", "truncated");
+    let opened = Rocks::open(
+        dir,
+        READABLE,
+        RocksOptions::default(),
+        &no_loss,
+        Box::new(drop),
+    );
+    assert!(matches!(opened, Err(OpenError::Corrupt { .. })));
+    assert!(blob.exists());
+}
+
+#[test]
 fn wal_deleted_before_its_first_check_is_repaired() {
     let mut writer = Writer::partly_flushed();
     inject(writer.dir.path(), "newest WAL file", "deleted");
