@@ -5,6 +5,7 @@
 //! uses the median time, and avoids owning linearizable vnodes (rule L13).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_protocol::{CommitReport, Rejection, format_seconds};
 use quorate_ring::NodeId;
@@ -14,9 +15,11 @@ use crate::cluster::clock_correction::OUTLIER_SKEW_MS;
 use crate::cluster::clock_sample::ClockSample;
 use crate::cluster::clocks::{ClockSkewMonitor, ClockState};
 use crate::context::NodeContext;
-use crate::context::pending_requests::RESPONSE_TIMEOUT;
 use crate::logging::{log_debug, log_warn};
 use crate::time::Time;
+
+/// How long a pending vote waits for a connected peer's sample. Its report times out by then.
+const SAMPLE_WAIT: Duration = Duration::from_secs(5);
 
 impl NodeContext {
     /// Returns whether this node's wall clock is synchronized with its peers.
@@ -62,15 +65,13 @@ impl NodeContext {
     }
 
     /// Records the driver's wall-clock time, in milliseconds since the Unix epoch (0 if unknown).
-    pub(crate) fn record_local_clock(&mut self, clock_ms: u64) {
+    /// Returns whether the caller must request new clock samples.
+    pub(crate) fn record_local_clock(&mut self, clock_ms: u64) -> bool {
         let off_max = self.config.limits.clock_off_max;
         self.clocks.record_local(self.now, clock_ms, off_max);
         let has_stepped = self.clock_correction.record_local(self.now, clock_ms);
         self.compare_clocks();
-        if has_stepped && !self.has_large_skew() {
-            self.report_commits(self.up_peers());
-            self.update_clock_correction();
-        }
+        has_stepped && !self.has_large_skew()
     }
 
     /// Records the wall-clock time from a peer's reply to a commit report.
@@ -120,7 +121,7 @@ impl NodeContext {
         for (node, peer) in self.peers.iter() {
             let is_reply_expected = if peer.up {
                 let requested_at = peer.up_since.max(self.clock_correction.stepped_at());
-                !peer.is_report_due && self.now.since(requested_at) < RESPONSE_TIMEOUT
+                !peer.is_report_due && self.now.since(requested_at) < SAMPLE_WAIT
             } else {
                 self.may_connect_soon(*node)
             };

@@ -102,6 +102,14 @@ impl Node {
         self.cx.rebuild_clocks();
     }
 
+    /// Handles a reading of the wall clock. After a step, commit reports fetch new clock samples.
+    pub(crate) fn on_wall_clock(&mut self, clock_ms: u64) {
+        if self.cx.record_local_clock(clock_ms) {
+            self.cx.report_commits(self.cx.up_peers());
+            self.cx.compare_clocks();
+        }
+    }
+
     /// Sends a commit report to a node that has become reachable, and schedules a comparison of the
     /// vnodes that both nodes hold.
     pub(crate) fn on_maintenance_peer_up(&mut self, node: NodeId) {

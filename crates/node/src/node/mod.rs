@@ -315,7 +315,7 @@ impl Node {
                 });
                 self.cx.host_stats = *host_stats;
                 self.cx.sample_region_queues();
-                self.cx.record_local_clock(self.cx.host_stats.clock_ms);
+                self.on_wall_clock(self.cx.host_stats.clock_ms);
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
                     self.coordinator.reroute_parked_writes(&mut self.cx);
@@ -324,7 +324,7 @@ impl Node {
                 }
                 self.sweeper.step(&mut self.cx);
             }
-            Input::ClockStep(clock_ms) => self.cx.record_local_clock(clock_ms),
+            Input::ClockStep(clock_ms) => self.on_wall_clock(clock_ms),
             Input::Wake => {}
             Input::FoundCluster => {
                 self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::FoundCluster))

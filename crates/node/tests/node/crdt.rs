@@ -280,7 +280,7 @@ fn the_removal_of_a_missing_element_still_reaches_w_replicas() {
 /// only at the next scrub.
 #[test]
 fn elements_removed_with_one_context_leave_nothing_behind() {
-    let mut c = Cluster::at_rest(3, with_gc());
+    let mut c = Cluster::at_rest(3, with_gc()).with_clocks();
     c.create_with_kind(BucketKind::Set);
     let all: Vec<String> = (0..12).map(|i| format!("e{i}")).collect();
     let texts: Vec<&str> = all.iter().map(String::as_str).collect();

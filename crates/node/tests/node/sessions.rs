@@ -138,7 +138,9 @@ fn an_lww_write_is_later_than_all_that_its_session_has_seen() {
     let first = session.call(&mut c, 0, put("k", "first"));
     assert!(first.is_written());
     let context = first.context();
-    c.set_clock(0, 60_000);
+    // The peers would correct a larger skew.
+    c.set_clock(0, 4_000);
+    c.settle();
     session.call_isolated(&mut c, 0, put("k", "second").with(w(1)));
     // n1 knows only the first value, and the client's context covers only that one.
     let third = put("k", "third").with_context(&context).with(w(1));

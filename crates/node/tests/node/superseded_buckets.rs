@@ -173,7 +173,7 @@ fn ordinary_creations_start_distinct_generations_without_a_warning() {
 
 #[test]
 fn a_put_after_an_acknowledged_creation_is_not_acknowledged_in_the_old_generation() {
-    let mut c = Cluster::of(3).comparing_tables();
+    let mut c = Cluster::of(3).with_clocks().comparing_tables();
     c.close_links(2);
     c.create_with_kind(BucketKind::Set);
     c.open_links(2);
