@@ -123,6 +123,7 @@ pub use base::write::{
     Action, Change, Limits, NewValue, NextDot, Omission, OperationBatch, SyncState, Write,
     WriteContext, WriteError,
 };
+pub use datatypes::{duplicate_bytes, has_ttl};
 pub use grouping::KeyGrouping;
 pub use multi_value::SIBLINGS_SHOWN_MAX;
 pub use quorate_redis::{Budget, KeyCommand, Reply};
@@ -191,7 +192,7 @@ pub fn operation_ids(payload: &[u8]) -> usize {
 }
 
 /// The size of the counter totals among these items, as it counts toward [`TOTALS_BYTES_MAX`]. It
-/// includes deferred removals, but not the [ids of duplicates](datatypes::duplicate_bytes).
+/// includes deferred removals, but not the [ids of duplicates](duplicate_bytes).
 #[must_use]
 pub fn totals_bytes(items: &[Sibling]) -> usize {
     items
@@ -201,7 +202,7 @@ pub fn totals_bytes(items: &[Sibling]) -> usize {
         .sum()
 }
 
-/// The size of the id chunks among these items, which bounds [`datatypes::duplicate_bytes`].
+/// The size of the id chunks among these items, which bounds [`duplicate_bytes`].
 #[must_use]
 pub fn id_bytes(items: &[Sibling]) -> usize {
     items

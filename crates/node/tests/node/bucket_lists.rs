@@ -60,8 +60,10 @@ fn a_table_that_cannot_be_merged_counts_as_missing() {
     c.settle_without(is_table);
     for mut envelope in c.hold(is_table) {
         if let Message::Reply(_, ReplicaReply::Buckets(Some(entries))) = &mut envelope.message {
-            // No node accepts an empty bucket name.
-            entries.iter_mut().for_each(|entry| entry.name.clear());
+            // No node accepts a bucket without replicas.
+            for properties in entries.iter_mut().filter_map(|it| it.properties.as_mut()) {
+                properties.n = Some(0);
+            }
         }
         c.arrive(envelope);
     }

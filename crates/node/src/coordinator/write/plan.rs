@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_crdt::datatypes::has_ttl;
 use quorate_crdt::{
-    CausalContext, KeyGrouping, NewValue, OpId, Operation, OperationBatch, SyncState,
+    CausalContext, KeyGrouping, NewValue, OpId, Operation, OperationBatch, SyncState, has_ttl,
 };
 use quorate_protocol::{
     Action, Condition, ExpirySpec, KeyWrite, MissingResource, Options, Rejection, Write,

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::KeyGrouping;
-use quorate_crdt::datatypes::has_ttl;
+use quorate_crdt::{KeyGrouping, has_ttl};
 use quorate_protocol::{KeyResponse, MergeRequest, Options, Rejection, RequestId, Response};
 
 use crate::context::NodeContext;

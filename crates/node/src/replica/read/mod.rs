@@ -8,7 +8,7 @@ pub(crate) mod scan;
 
 use bytes::Bytes;
 use quorate_causal::Digest;
-use quorate_crdt::datatypes::has_ttl;
+use quorate_crdt::has_ttl;
 use quorate_protocol::{ReadRequest, Rejection, ReplicaReply, VnodeId};
 use quorate_storage::Row;
 

@@ -1,8 +1,7 @@
 //! Stores a record, and updates the in-memory state that is derived from it.
 
 use quorate_causal::{Record, RecordDiff};
-use quorate_crdt::datatypes::duplicate_bytes;
-use quorate_crdt::is_removal;
+use quorate_crdt::{duplicate_bytes, is_removal};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::Batch;
 
