@@ -1,9 +1,9 @@
 //! Redis clients, while a node hangs. `scripts/checks/redis` has the other tests of their frontend.
 
 use std::thread;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use quorate_tests::{Cluster, RedisClient, wait_until};
+use quorate_tests::{Cluster, RedisClient, http, wait_until};
 use rustix::process::Signal;
 
 use crate::faults::guarantees::consensus::shift_clock;
@@ -79,6 +79,10 @@ fn a_node_with_a_wrong_clock_uses_the_time_of_its_peers() {
         seconds.parse().is_ok_and(|s: u64| s.abs_diff(now_s) < 60)
     });
     assert!(is_corrected);
+    let response = http().get(cluster.origin(1) + "/healthz").call().unwrap();
+    let date = response.headers()["date"].to_str().unwrap();
+    let date = httpdate::parse_http_date(date).unwrap();
+    assert!(date < SystemTime::now() + BOUND);
     // Node 1 owns about a third of these keys.
     for key in 0..20 {
         assert_eq!(

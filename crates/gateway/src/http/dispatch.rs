@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::Version;
 use axum::http::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue,
+    CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, DATE, HeaderName, HeaderValue,
     X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::request::Parts;
@@ -24,13 +24,14 @@ use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
 use super::request::request_id::{self, REQUEST_ID};
 use super::response::compression;
+use super::response::date::date_header;
 use super::response::render::{self, JSON};
 use super::routes::table::Route;
 use super::routes::{
     batch, buckets, cluster, experiment, keys, listing, locks, openapi, repair, watch,
 };
 use crate::shared::access::{AccessRules, RequestCredential};
-use crate::shared::backend::Backend;
+use crate::shared::backend::{Backend, unix_time};
 use crate::shared::connections::OpenConnection;
 use crate::shared::limits::Limits;
 use crate::shared::resource_pool::ClientAddress;
@@ -136,6 +137,7 @@ async fn dispatch(
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     headers.insert(REQUEST_ID, id.clone());
+    headers.insert(DATE, date_header(unix_time(&**backend)));
     // Caches may store a response, but must revalidate it before each use.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Keep an existing content security policy, because the web console sets its own.

@@ -1,13 +1,13 @@
 //! Role-based access control: checks each store request against the token of its client.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
-use super::backend::{Backend, Experiment, RequestSource};
+use super::backend::{Backend, Experiment, RequestSource, unix_time};
 use super::resource_pool::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 use super::run_queue::{self, InFlightGuard};
 
@@ -130,14 +130,7 @@ impl RestrictedBackend {
 
     /// Returns the time since the Unix epoch, with the backend's clock correction.
     pub(crate) fn unix_time(&self) -> Duration {
-        let system = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let correction_ms = self.backend.clock_correction_ms();
-        let correction = Duration::from_millis(correction_ms.unsigned_abs());
-        if correction_ms < 0 {
-            system.saturating_sub(correction)
-        } else {
-            system + correction
-        }
+        unix_time(&*self.backend)
     }
 
     /// Returns the key to which the sender's watches and subscriptions are charged.

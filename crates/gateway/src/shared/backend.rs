@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_access::{AuthError, Credential};
 use quorate_protocol::{Flow, Header, MissingResource, Rejection, Request, Response};
@@ -135,4 +135,16 @@ pub(crate) fn parse_layout(json: &[u8]) -> Result<Layout, &'static str> {
         tracing::error!(%error, "failed to decode layout");
         "internal error: failed to decode layout."
     })
+}
+
+/// Returns the time since the Unix epoch, with the backend's clock correction.
+pub(crate) fn unix_time(backend: &dyn Backend) -> Duration {
+    let system = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let correction_ms = backend.clock_correction_ms();
+    let correction = Duration::from_millis(correction_ms.unsigned_abs());
+    if correction_ms < 0 {
+        system.saturating_sub(correction)
+    } else {
+        system + correction
+    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod compression;
 pub(crate) mod crdt;
+pub(crate) mod date;
 pub(crate) mod degraded;
 pub(crate) mod explain;
 pub(crate) mod exposition;
