@@ -104,15 +104,15 @@ impl NodeContext {
             log_warn!(
                 self,
                 "clock differs from most peers; using their median time",
-                skew_seconds_min = OUTLIER_SKEW_MS / 1_000
+                ahead_ms = -self.clock_correction.offset_ms()
             );
         } else {
             log_debug!(self, "clock agrees with peers again");
         }
     }
 
-    /// Returns the peers that lack a confirmed clock sample, and should provide one soon. A step and a
-    /// new connection each send a report at once. An isolated node awaits no peer.
+    /// Returns the peers that lack a confirmed clock sample, and should provide one soon. A step
+    /// and a new connection each send a report at once. An isolated node awaits no peer.
     fn awaited_clock_samples(&self) -> BTreeSet<NodeId> {
         let mut awaited = BTreeSet::new();
         if !self.peers.values().any(|peer| peer.up) {
