@@ -27,7 +27,7 @@ pub(super) fn release_files() -> Vec<PathBuf> {
         .collect()
 }
 
-pub(super) fn heading() -> String {
+fn heading() -> String {
     format!("# Rows of format {FORMAT}: a family, the nodes, and key=value in hexadecimal.\n")
 }
 
