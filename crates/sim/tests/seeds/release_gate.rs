@@ -146,28 +146,28 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | ReorderLists
         | ReportKeyspacePurgedEarly
         | StoreIncomingDelta => 4,
-        CountUnrecoveredVotes
-        | RowNotCopied
-        | ShortenLeases
-        | SkipOtherHome
-        | WatchWithoutSession => 5,
+        CountUnrecoveredVotes | RowNotCopied | ShortenLeases | SkipOtherHome | AcceptAnyLayout => 5,
         GreedyContext | IgnoresAccepted | IgnoresPromise | NotifyOnlyFirst | OverwriteCorrupt => 6,
         ConfirmExpiry | DeleteWholePartition | FoundAgain | UnconfirmedRead => 9,
-        KeepDroppedLeaves | LoseOtherLeaves | SplitBatches => 10,
+        SplitBatches => 10,
+        KeepDroppedLeaves | LoseOtherLeaves => 11,
         IgnoreBucketDrops => 12,
-        AllowImpossibleQuorum | CacheRejectedMerge | SkipHintFlush => 13,
-        HideRemovals => 14,
+        AllowImpossibleQuorum | CacheRejectedMerge => 13,
         BootstrapNothing => 15,
-        AcceptAnyLayout | TakeOldWrites => 17,
+        TakeOldWrites => 17,
         PurgeEarly => 24,
+        HideRemovals => 27,
+        ListOne => 32,
         CountInitialReplicas => 36,
-        ListOne => 37,
+        SkipHintFlush => 40,
         HideOwnerSkew => 52,
         IgnoreDuelBackoff => 57,
+        // Seed 32 fails without the mutant, because it corrupts the only replica of a key.
+        WatchWithoutSession => 64,
         OverrideExplicitBucket => 68,
         TrimHints => 89,
-        IgnoreChecksum => 109,
-        AdoptWithoutTombstones => 321,
+        AdoptWithoutTombstones => 145,
+        IgnoreChecksum => 169,
         _ => return None,
     })
 }
