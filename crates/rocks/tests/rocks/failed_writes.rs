@@ -235,7 +235,7 @@ fn child_process_main() {
 fn run_child(dir: &Path) {
     let trace_path = PathBuf::from(env::var_os("FAULT_TRACE").unwrap());
     let has_fault = || fs::read_to_string(&trace_path).unwrap().contains("FAILS");
-    // Only `full_disk_can_free_space` needs a workload to go on after the fault.
+    // Only `full_disk_can_free_space` needs a workload to continue after the fault.
     let ends_early = || has_fault() && env::var("FAULT_FILTER").unwrap() != "OPTIONS";
     let workload = parameter("WORKLOAD", WORKLOADS);
     let mut engine = Engine::open(dir, parameter("DURABILITY", DURABILITIES));
