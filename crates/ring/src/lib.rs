@@ -76,6 +76,7 @@ mod losses;
 mod machines;
 mod preference;
 mod raw_layout;
+mod reachability;
 mod replication;
 mod ring;
 mod spec;
@@ -90,6 +91,7 @@ pub use keyspace::{
 pub use layout::{Layout, NodeLoad, key_hash};
 pub use losses::PartitionLossCounts;
 pub use preference::PreferenceList;
+pub use reachability::MachineReachability;
 pub use replication::{ALTERED_KEYSPACES_MAX, Replication, ReplicationChange};
 pub use spec::{
     DEFAULT_PARTITIONS, DEFAULT_REPLICAS, LayoutSpec, MAX_NODES, MAX_PARTITIONS,

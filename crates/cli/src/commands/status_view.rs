@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_client::Client;
 use quorate_protocol::ClusterStatus;
-use quorate_ring::NodeSpec;
+use quorate_ring::{MachineReachability, NodeId};
 use tokio::time::timeout;
 
 use crate::failure::Failure;
@@ -35,7 +35,7 @@ pub(super) struct StatusView {
 impl StatusView {
     /// Queries the first reachable node. If that node cannot reach a majority and was not selected
     /// with `--endpoint`, also queries other nodes, and returns the view with the most responding
-    /// members.
+    /// machines.
     pub(super) async fn collect(cluster: &ClusterArgs) -> Result<StatusView, Failure> {
         let mut best = StatusView::query(cluster.clone()).await?;
         if !cluster.endpoints.is_empty() || best.has_majority() {
@@ -56,7 +56,7 @@ impl StatusView {
             let Ok(Ok(mut other)) = result else {
                 continue;
             };
-            if other.responding_members() > best.responding_members() {
+            if other.reachability().exceeds(&best.reachability()) {
                 std::mem::swap(&mut best, &mut other);
             }
             seen_elsewhere.extend(other.status.nodes.into_iter().map(|node| node.name));
@@ -78,21 +78,17 @@ impl StatusView {
         })
     }
 
-    fn has_responded(&self, node: &NodeSpec) -> bool {
-        self.status.nodes.iter().any(|seen| seen.id == node.id.0)
+    fn has_responded(&self, node: NodeId) -> bool {
+        self.status.nodes.iter().any(|seen| seen.id == node.0)
     }
 
-    fn responding_members(&self) -> usize {
+    fn reachability(&self) -> MachineReachability {
         let layout = self.client.layout();
-        layout
-            .nodes()
-            .iter()
-            .filter(|node| self.has_responded(node))
-            .count()
+        MachineReachability::count(layout.nodes(), |node| self.has_responded(node))
     }
 
     fn has_majority(&self) -> bool {
-        self.responding_members() > self.client.layout().nodes().len() / 2
+        self.reachability().is_majority()
     }
 
     /// Returns the addresses of a sample of the members that did not respond. They are on different
@@ -102,7 +98,7 @@ impl StatusView {
         let mut machines = BTreeSet::new();
         let mut addresses = Vec::new();
         for node in layout.nodes() {
-            if !self.has_responded(node) && machines.insert(node.machine_name()) {
+            if !self.has_responded(node.id) && machines.insert(node.machine_name()) {
                 addresses.push(node.quic.clone());
             }
         }

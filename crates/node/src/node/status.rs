@@ -12,7 +12,7 @@ use quorate_protocol::{
     Message, NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request,
     Symptom, VnodeId,
 };
-use quorate_ring::{NodeId, NodeSpec};
+use quorate_ring::{MachineReachability, NodeId, NodeSpec};
 use quorate_storage::Storage;
 
 use crate::api::{Input, RecordCacheStats, RequestLogConfig, StartCommand};
@@ -51,8 +51,8 @@ impl Node {
     }
 
     /// Checks whether this node can serve requests with local quorums, which requires that it reach
-    /// a majority of the nodes in its region. The nodes of a region therefore remain ready when the
-    /// region is partitioned from the others.
+    /// a majority of the machines in its region. The nodes of a region therefore remain ready when
+    /// the region is partitioned from the others.
     ///
     /// This is the single source of readiness for connecting clients, the status, the metrics and
     /// the HTTP endpoint.
@@ -88,14 +88,7 @@ impl Node {
             if nodes.iter().any(|node| Some(&node.region) == region) {
                 nodes.retain(|node| Some(&node.region) == region);
             }
-            let up = nodes.iter().filter(|n| self.cx.is_up(n.id)).count();
-            let not_dead = nodes.iter().filter(|n| !self.cx.layouts.is_dead(n.id));
-            if up < (nodes.len() / 2 + 1).min(not_dead.count()) {
-                return Err(format!(
-                    "only {up} of {} nodes in the local region are reachable, including this one",
-                    nodes.len()
-                ));
-            }
+            self.check_machine_majority(&nodes)?;
         }
         // Peers send a clock sample as soon as they connect. A node that is in no layout receives
         // none, and needs none to forward requests.
@@ -108,6 +101,32 @@ impl Node {
             return Err(self.describe_state());
         }
         self.awaited.clone().map_or(Ok(()), Err)
+    }
+
+    /// Checks that this node reaches a majority of the machines of `nodes`. As in a quorum, dead
+    /// nodes count for the size of the majority, but the remaining nodes together always suffice.
+    fn check_machine_majority(&self, nodes: &[&NodeSpec]) -> Result<(), String> {
+        let up = nodes.iter().filter(|n| self.cx.is_up(n.id)).count();
+        let not_dead = nodes.iter().filter(|n| !self.cx.layouts.is_dead(n.id));
+        if up >= not_dead.count() {
+            return Ok(());
+        }
+        let reachability = MachineReachability::count(nodes.iter().copied(), |n| self.cx.is_up(n));
+        if reachability.is_majority() {
+            return Ok(());
+        }
+        let reason = format!(
+            "only {up} of {} nodes in the local region are reachable, including this one",
+            nodes.len()
+        );
+        if reachability.machines() == nodes.len() {
+            return Err(reason);
+        }
+        Err(format!(
+            "{reason} (on {} of {} machines)",
+            reachability.machines_with_reachable_nodes(),
+            reachability.machines()
+        ))
     }
 
     /// Describes the lifecycle state, its reason, and any operator command that would end it.

@@ -62,6 +62,7 @@ mod linearizable;
 mod listing;
 mod local_quorums;
 mod logging;
+mod machines;
 mod missed_layouts;
 mod missing_values;
 mod new_disks;

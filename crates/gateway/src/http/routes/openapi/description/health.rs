@@ -13,7 +13,7 @@ pub(super) fn get_health() {}
 
 /// Readiness check
 ///
-/// A node is ready if it serves reads, reaches a majority of the nodes in its region, and has a
+/// A node is ready if it serves reads, reaches a majority of the machines in its region, and has a
 /// working disk.
 #[utoipa::path(
     get,
