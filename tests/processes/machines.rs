@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::time::Duration;
 
+use quorate_tests::changes::complete;
 use quorate_tests::{Cluster, http, quorate_command, wait_until};
 use serde_json::Value;
+
+use crate::common::assert_says;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -143,4 +146,38 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     let is_well = || warnings(&cluster).is_empty();
     assert!(wait_until(Duration::from_secs(20), is_well));
     cluster.node(1).stop(Duration::from_secs(20));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_machine_with_most_nodes_is_reported_and_its_loss_leaves_the_others_ready() {
+    let mut cluster = Cluster::init_as(3, 4, &["--partitions", "16"]);
+    cluster.start_all();
+    let dir = cluster.dir().join("cluster").display().to_string();
+    cluster.ok(&["enroll", &dir, "--nodes", "4", "--machine", "large"]);
+    let mut server = quorate_command();
+    server.args(["server", "--config", &format!("{dir}/large.toml")]);
+    cluster.start_node_as(4, &mut server);
+    (4..=7).for_each(|node| cluster.await_node(node));
+    cluster.ok(&["cluster", "join", &format!("{dir}/large.json")]);
+
+    let warning = "warning[machine_required]: Losing machine large would block layout changes";
+    assert_says(cluster.ok(&["cluster", "plan"]).text(), warning);
+    complete(&cluster);
+    assert_says(
+        cluster.cli(&["status", "--check"]).expect(1).text(),
+        warning,
+    );
+
+    cluster.kill_node(4);
+    let agent = http();
+    for node in 1..=3 {
+        cluster.await_metric(node, "quorate_peers_up", |peers| peers == 2);
+        let url = cluster.url(node, "b", "k");
+        let put = || agent.put(&url).send("value").expect("a response").status();
+        assert!(wait_until(SOON, || put() == 204));
+        let readyz = format!("{}/readyz", cluster.origin(node));
+        let ready = || agent.get(&readyz).call().expect("a response").status();
+        assert!(wait_until(SOON, || ready() == 200));
+    }
 }

@@ -7,7 +7,7 @@ use quorate_protocol::{ClusterStatus, NodeLayoutStatus};
 use quorate_ring::{Layout, NodeSpec};
 
 use crate::addresses::{host_of, is_loopback};
-use crate::machines::MachineMap;
+use crate::machines::{MachineMap, group_in_order};
 use crate::warning::{Warning, WarningCode};
 
 /// The smallest replica count that keeps a majority after the loss of one replica.
@@ -19,6 +19,7 @@ const NAMED_MAX: usize = 3;
 /// Runs the checks that need no layout history.
 pub(crate) fn warnings(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     let mut warnings = shared_host_warnings(layout);
+    warnings.extend(required_machine_warning(layout));
     warnings.extend(catching_up_warning(status));
     warnings.extend(pending_hint_warnings(status));
     warnings.extend(full_hint_store_warnings(status));
@@ -85,6 +86,32 @@ fn count_machines(nodes: &[NodeSpec], region: &str) -> usize {
         .map(NodeSpec::machine_name)
         .collect();
     machines.len()
+}
+
+/// Warns if a machine runs so many nodes that the others are no majority for a layout change.
+///
+/// Clusters of one or two machines get no warning, because no distribution of their nodes helps.
+/// Regions do not matter, because all nodes of the cluster vote.
+#[must_use]
+pub fn required_machine_warning(layout: &Layout) -> Option<Warning> {
+    let machines = group_in_order(layout.nodes(), |node| node.machine_name());
+    if machines.len() < FAULT_TOLERANT_REPLICAS {
+        return None;
+    }
+    let total = layout.nodes().len();
+    let majority = total / 2 + 1;
+    let nodes = machines
+        .iter()
+        .find(|nodes| total - nodes.len() < majority)?;
+    let machine = nodes[0].machine_name();
+    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    let message = format!(
+        "Losing machine {machine} would block layout changes: it runs {} of {total} nodes, and a \
+         change needs {majority} votes. Add nodes on other machines, or remove nodes from \
+         {machine}.",
+        nodes.len()
+    );
+    Some(Warning::new(WarningCode::MachineRequired, message).with_nodes(&names))
 }
 
 /// Warns about each host that the layout treats as several machines. A cluster that runs entirely
@@ -245,6 +272,47 @@ mod tests {
         let two = one.next_altered(nodes(&["eu"; 2]), &[]).unwrap();
         assert_eq!(reduced_replica_warnings(&layout_status(&[&one])), []);
         assert_eq!(reduced_replica_warnings(&layout_status(&[&one, &two])), []);
+    }
+
+    /// Each machine is given as its region and its number of nodes.
+    fn layout_of_machines(machines: &[(&str, usize)]) -> Layout {
+        let mut specs = nodes(&vec![""; machines.iter().map(|(_, count)| count).sum()]);
+        let mut unplaced = specs.iter_mut();
+        for (number, (region, count)) in (1..).zip(machines) {
+            for node in unplaced.by_ref().take(*count) {
+                node.region = (*region).to_owned();
+                node.zone = format!("db{number}");
+                node.machine = Some(format!("db{number}"));
+            }
+        }
+        Layout::first(ClusterId(1), LayoutSpec::new(1, specs)).unwrap()
+    }
+
+    #[test]
+    fn a_machine_with_half_of_the_nodes_warns() {
+        let layout = layout_of_machines(&[("eu", 1), ("eu", 1), ("eu", 1), ("eu", 3)]);
+        assert_warning(
+            &warnings(&status(&layout), &layout),
+            WarningCode::MachineRequired,
+            &["node-4", "node-5", "node-6"],
+            &["machine db4", "3 of 6 nodes", "4 votes"],
+        );
+        let regions = layout_of_machines(&[("eu", 2), ("us", 1), ("ap", 1)]);
+        assert!(required_machine_warning(&regions).is_some());
+    }
+
+    #[test]
+    fn small_and_balanced_clusters_require_no_machine() {
+        for machines in [
+            &[("eu", 4)][..],
+            &[("eu", 4), ("eu", 1)],
+            &[("eu", 1); 3],
+            &[("eu", 4), ("eu", 4), ("eu", 1)],
+            &[("eu", 4), ("eu", 1), ("eu", 1), ("us", 3)],
+        ] {
+            let layout = layout_of_machines(machines);
+            assert_eq!(required_machine_warning(&layout), None, "{machines:?}");
+        }
     }
 
     #[test]

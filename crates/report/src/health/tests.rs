@@ -226,22 +226,22 @@ fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
 
 #[test]
 fn a_lost_machine_is_one_warning() {
-    let mut nodes = layout(4).nodes().to_vec();
-    for node in &mut nodes[2..] {
+    let mut nodes = layout(5).nodes().to_vec();
+    for node in &mut nodes[3..] {
         node.machine = Some("host-b".into());
         node.zone = "b".into();
     }
-    let layout = layout(4).next(nodes).unwrap();
-    let mut status = healthy_status(4);
+    let layout = layout(5).next(nodes).unwrap();
+    let mut status = healthy_status(5);
     status.nodes.pop();
     let warnings = Overview::new(&status, &layout, NOW).warnings;
-    assert_warning(&warnings, Code::NodeDown, &["node-4"], &[]);
+    assert_warning(&warnings, Code::NodeDown, &["node-5"], &[]);
     status.nodes.pop();
     let warnings = Overview::new(&status, &layout, NOW).warnings;
     assert_warning(
         &warnings,
         Code::MachineDown,
-        &["node-3", "node-4"],
+        &["node-4", "node-5"],
         &["host-b (2 nodes)"],
     );
 }

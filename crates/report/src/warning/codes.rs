@@ -63,6 +63,8 @@ warning_codes! {
     UnderReplicated: Warning,
     /// Nodes on one host are declared as different machines.
     SharedHost: Warning,
+    /// The loss of one machine would block layout changes.
+    MachineRequired: Warning,
     /// Replicas are fetching the writes that they missed.
     NodeCatchingUp: Warning,
     /// Nodes hold hints for a node that is up.

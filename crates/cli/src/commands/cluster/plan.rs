@@ -8,7 +8,7 @@ use quorate_client::Client;
 use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace};
 use quorate_report::{
     LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order, host_of,
-    is_loopback,
+    is_loopback, required_machine_warning,
 };
 use quorate_ring::{Layout, LayoutError, MIN_PARTITIONS_PER_NODE, NodeId};
 use serde::Serialize;
@@ -159,6 +159,7 @@ pub(super) async fn build_plan(
         ))
     })?;
     warnings.extend(node_warnings(&current, &next, &apply));
+    warnings.extend(required_machine_warning(&next));
     warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     warnings.extend(partition_count_warning(&effect.nodes, next.partitions()));
