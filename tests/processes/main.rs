@@ -80,6 +80,7 @@ mod restarts;
 mod retirement;
 mod revocation;
 mod serial;
+mod shared_hosts;
 mod slow_reads;
 mod small_disk;
 mod timeouts;

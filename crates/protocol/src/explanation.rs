@@ -251,6 +251,10 @@ pub struct NodeStatus {
     /// The values of the settings that must match on all nodes, by name.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub cluster_settings: BTreeMap<String, String>,
+    /// The ids of the peers that run on the node's host. `None` if there are none, or if the node
+    /// knows no peer on another host. Version 0.2 omits this field.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub same_host_peers: Option<Vec<u64>>,
 }
 
 /// The keys of one bucket whose counter totals are near their size limit.

@@ -29,6 +29,7 @@ pub use addresses::{host_of, is_loopback};
 pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedKeyspaceChange};
 pub use availability::{Availability, Outage};
 pub use health::availability::down_nodes_hint;
+pub use health::hosts::HostMap;
 pub use health::redundancy::required_machine_warning;
 pub use keyspace_purge::{KeyspacePurge, KeyspacePurgeState};
 pub use machines::{MachineMap, group_in_order};

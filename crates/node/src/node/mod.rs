@@ -87,6 +87,8 @@ pub struct Node {
     pub(crate) keyspace_sizes: KeyspaceSizeEstimator,
     /// The reason why the driver is not yet ready to serve requests, if any.
     pub(crate) awaited: Option<String>,
+    /// See [`Node::set_same_host_peers`].
+    pub(crate) same_host_peers: Option<Vec<u64>>,
     /// See [`Node::unsupported_feature_level`].
     pub(crate) unsupported_feature_level: Option<u32>,
 }
@@ -144,6 +146,7 @@ impl Node {
             progress: ProgressTracker::default(),
             keyspace_sizes: KeyspaceSizeEstimator::default(),
             awaited: None,
+            same_host_peers: None,
             unsupported_feature_level: None,
         };
         node.cx.update_peers();

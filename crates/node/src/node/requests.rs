@@ -168,6 +168,7 @@ impl Node {
                 .replica
                 .are_hints_nearly_full(self.cx.config.limits.hint_bytes_max),
             cluster_settings: self.cluster_settings(),
+            same_host_peers: self.same_host_peers.clone(),
         }
     }
 

@@ -50,6 +50,11 @@ impl Node {
         self.awaited = reason;
     }
 
+    /// Sets what the status reports as [`quorate_protocol::NodeStatus::same_host_peers`].
+    pub fn set_same_host_peers(&mut self, peers: Option<Vec<u64>>) {
+        self.same_host_peers = peers;
+    }
+
     /// Checks whether this node can serve requests with local quorums, which requires that it reach
     /// a majority of the machines in its region. The nodes of a region therefore remain ready when
     /// the region is partitioned from the others.

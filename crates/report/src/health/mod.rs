@@ -5,6 +5,7 @@ pub(crate) mod backups;
 pub(crate) mod buckets;
 mod certificates;
 pub(crate) mod expired;
+pub(crate) mod hosts;
 pub(crate) mod overload;
 pub(crate) mod redis;
 pub(crate) mod redundancy;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::{ClusterStatus, NodeLayoutStatus};
 use quorate_ring::{Layout, NodeSpec};
 
-use crate::addresses::{host_of, is_loopback};
-use crate::machines::{MachineMap, group_in_order};
+use crate::health::hosts::HostMap;
+use crate::machines::group_in_order;
 use crate::warning::{Warning, WarningCode};
 
 /// The smallest replica count that keeps a majority after the loss of one replica.
@@ -18,7 +18,12 @@ const NAMED_MAX: usize = 3;
 
 /// Runs the checks that need no layout history.
 pub(crate) fn warnings(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
-    let mut warnings = shared_host_warnings(layout);
+    let mut warnings = Vec::new();
+    let hosts = HostMap::new(layout, &status.nodes);
+    // A cluster that runs entirely on one host is not meant to survive the loss of that host.
+    if hosts.has_multiple_hosts() {
+        warnings.extend(hosts.shared_host_warnings());
+    }
     warnings.extend(required_machine_warning(layout));
     warnings.extend(catching_up_warning(status));
     warnings.extend(pending_hint_warnings(status));
@@ -112,37 +117,6 @@ pub fn required_machine_warning(layout: &Layout) -> Option<Warning> {
         nodes.len()
     );
     Some(Warning::new(WarningCode::MachineRequired, message).with_nodes(&names))
-}
-
-/// Warns about each host that the layout treats as several machines. A cluster that runs entirely
-/// on one host gets no warning, because it is not meant to survive the loss of that host.
-fn shared_host_warnings(layout: &Layout) -> Vec<Warning> {
-    let mut hosts: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
-    for node in layout.nodes() {
-        if !is_loopback(&node.quic) {
-            hosts.entry(host_of(&node.quic)).or_default().push(node);
-        }
-    }
-    if hosts.len() < 2 {
-        return Vec::new();
-    }
-    let machines = MachineMap::from_specs(layout.nodes());
-    let mut warnings = Vec::new();
-    for (host, nodes) in hosts {
-        let first_machine = nodes[0].machine_name();
-        if nodes.iter().all(|n| n.machine_name() == first_machine) {
-            continue;
-        }
-        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        let message = format!(
-            "Replicas may share host {host}: {} run there, but count as different machines. \
-             Replace all but one with nodes on other hosts, or enrolled with `--machine \
-             {first_machine}`.",
-            machines.names(&names).join(", ")
-        );
-        warnings.push(Warning::new(WarningCode::SharedHost, message).with_nodes(&names));
-    }
-    warnings
 }
 
 /// Returns one warning for all nodes that are catching up on missed writes. After a network
@@ -317,16 +291,40 @@ mod tests {
 
     #[test]
     fn a_shared_host_warns_unless_the_cluster_is_local() {
+        let check = |hosts: &[&str]| {
+            let layout = layout_on(hosts);
+            warnings(&status(&layout), &layout)
+        };
         assert_warning(
-            &shared_host_warnings(&layout_on(&["db1", "db2", "db2"])),
+            &check(&["db1", "db2", "db2"]),
             WarningCode::SharedHost,
             &["node-2", "node-3"],
             &["host db2"],
         );
-        assert_eq!(shared_host_warnings(&layout_on(&["db1", "db2", "db3"])), []);
-        assert_eq!(shared_host_warnings(&layout_on(&["db1", "db1", "db1"])), []);
-        let local = ["127.0.0.1", "127.0.0.1", "127.0.0.2"];
-        assert_eq!(shared_host_warnings(&layout_on(&local)), []);
+        assert_eq!(check(&["db1", "db2", "db3"]), []);
+        assert_eq!(check(&["db1", "db1", "db1"]), []);
+        assert_eq!(check(&["127.0.0.1", "127.0.0.1", "127.0.0.2"]), []);
+    }
+
+    #[test]
+    fn one_report_reveals_two_names_of_a_host() {
+        let check = |hosts: &[&str], peers: &[u64]| {
+            let layout = layout_on(hosts);
+            let mut status = status(&layout);
+            status.nodes[0].same_host_peers = Some(peers.to_vec());
+            warnings(&status, &layout)
+        };
+        assert_warning(
+            &check(&["db1", "10.0.0.1", "db2", "10.0.0.1"], &[2]),
+            WarningCode::SharedHost,
+            &["node-1", "node-2", "node-4"],
+            &["host db1 (also 10.0.0.1)"],
+        );
+        // Node 4 has not joined.
+        assert_eq!(check(&["db1", "db2", "db3"], &[4]), []);
+        // The whole cluster is on one host.
+        assert_eq!(check(&["db1", "10.0.0.1", "10.0.0.1"], &[2]), []);
+        assert_eq!(check(&["127.0.0.1", "127.0.0.2", "127.0.0.3"], &[2]), []);
     }
 
     #[test]

@@ -6,4 +6,5 @@ pub(crate) mod experiments;
 pub(crate) mod machine;
 pub(crate) mod open_files;
 pub(crate) mod permissions;
+pub(crate) mod same_host;
 pub(crate) mod start_marker;

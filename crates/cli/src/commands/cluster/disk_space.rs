@@ -1,12 +1,9 @@
 //! Compares the data that a plan copies with the free disk space of the nodes.
 
-use futures_util::{StreamExt, stream};
-use quorate_client::Client;
 use quorate_protocol::{ClusterStatus, NodeStatus};
 use quorate_report::{NodePlan, Warning, WarningCode};
-use quorate_ring::NodeSpec;
 
-use super::machines::PROBES_MAX;
+use super::machines::JoiningReports;
 use crate::output::human_bytes;
 
 /// Checks the disks of the nodes that are in the cluster's status.
@@ -18,33 +15,27 @@ pub(super) fn check_member_disks(plans: &[NodePlan], status: &ClusterStatus) -> 
     warnings.collect()
 }
 
-/// Checks the disks of joining nodes. The cluster's status omits them, so each one is queried. A
-/// disk whose free space cannot be queried gets a warning too.
-pub(super) async fn check_joining_disks<'a>(
-    client: &Client,
-    plans: &[NodePlan],
-    joining: impl Iterator<Item = &'a NodeSpec>,
-) -> Vec<Warning> {
-    let checks = stream::iter(joining).map(|node| async move {
-        let plan = plans
-            .iter()
-            .find(|plan| plan.name == node.name && plan.bytes_gained > 0)?;
-        match client.node_status(node).await {
-            Ok(reported) => disk_space_warning(plan, &reported),
-            Err(error) => Some(Warning::for_node(
+/// Checks the disks of joining nodes. A disk whose free space could not be queried gets a warning
+/// too.
+pub(super) fn check_joining_disks(plans: &[NodePlan], reports: &JoiningReports) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for plan in plans.iter().filter(|plan| plan.bytes_gained > 0) {
+        match reports.get(&plan.name) {
+            None => {}
+            Some(Ok(reported)) => warnings.extend(disk_space_warning(plan, reported)),
+            Some(Err(error)) => warnings.push(Warning::for_node(
                 WarningCode::InsufficientDiskSpace,
-                &node.name,
+                &plan.name,
                 format!(
                     "Unknown disk space on {}: {error}. Check that about {} fit above the disk \
                      reserve.",
-                    node.name,
+                    plan.name,
                     human_bytes(plan.bytes_gained)
                 ),
             )),
         }
-    });
-    let outcomes = checks.buffered(PROBES_MAX);
-    outcomes.filter_map(std::future::ready).collect().await
+    }
+    warnings
 }
 
 /// Warns if the data that a node will receive exceeds its free space minus the disk reserve.

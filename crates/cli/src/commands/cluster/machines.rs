@@ -1,10 +1,11 @@
 //! Helpers that let the `cluster` commands treat all nodes on a machine as one unit.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use quorate_client::Client;
-use quorate_protocol::{LiveLayouts, NodeLayoutStatus};
+use quorate_protocol::{LiveLayouts, NodeLayoutStatus, NodeStatus};
 use quorate_report::{MachineMap, StagedChange, Warning, WarningCode, group_in_order};
 use quorate_ring::NodeSpec;
 
@@ -12,7 +13,7 @@ use quorate_ring::NodeSpec;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of concurrent probes. Each one costs a handshake and a copy of the layout.
-pub(super) const PROBES_MAX: usize = 16;
+const PROBES_MAX: usize = 16;
 
 /// Returns the distinct nodes of all live layouts, starting with those of the newest layout.
 pub(super) fn live_nodes(live: &LiveLayouts) -> Vec<NodeSpec> {
@@ -62,6 +63,21 @@ pub(super) async fn probe_joining<'a>(
     });
     let outcomes = probes.buffered(PROBES_MAX);
     outcomes.filter_map(std::future::ready).collect().await
+}
+
+/// The status of each joining node by name, or the reason why its query failed.
+pub(super) type JoiningReports = BTreeMap<String, Result<NodeStatus, String>>;
+
+/// Queries joining nodes, because the cluster's status omits them.
+pub(super) async fn query_joining<'a>(
+    client: &Client,
+    nodes: impl IntoIterator<Item = &'a NodeSpec>,
+) -> JoiningReports {
+    stream::iter(nodes)
+        .map(|node| async move { (node.name.clone(), client.node_status(node).await) })
+        .buffered(PROBES_MAX)
+        .collect()
+        .await
 }
 
 /// Returns one line per change. A change that applies to all nodes on a machine gets a single line.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace};
 use quorate_report::{
-    LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order, host_of,
+    HostMap, LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order,
     is_loopback, required_machine_warning,
 };
 use quorate_ring::{Layout, LayoutError, MIN_PARTITIONS_PER_NODE, NodeId};
@@ -21,7 +21,7 @@ use super::keyspace_plan::{
 use super::losses::{
     count_partition_losses, find_buckets_losing_last_region, forced_change_warnings,
 };
-use super::machines::{describe_changes, probe_joining};
+use super::machines::{describe_changes, probe_joining, query_joining};
 use super::recovery::is_recovery;
 use super::replica_counts::{ACCEPT_FEWER_REPLICAS, fewer_replicas_warnings};
 use super::staged::{DirectChangeArgs, StagedChanges};
@@ -158,7 +158,7 @@ pub(super) async fn build_plan(
              cluster revert`"
         ))
     })?;
-    warnings.extend(node_warnings(&current, &next, &apply));
+    warnings.extend(node_warnings(&current, &apply));
     warnings.extend(required_machine_warning(&next));
     warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
@@ -193,14 +193,21 @@ pub(super) async fn build_plan(
     }
     let unreachable = probe_joining(client, joining.clone()).await;
     // A node that is still leaving is in the status, and an unreachable one is a blocker.
-    let unchecked = joining.filter(|node| {
+    let unchecked = joining.clone().filter(|node| {
         known.live.node(node.id).is_none()
             && !unreachable
                 .iter()
                 .any(|warning| warning.nodes.contains(&node.name))
     });
-    let joining_disk_warnings = check_joining_disks(client, &effect.nodes, unchecked).await;
+    let joining_reports = query_joining(client, unchecked).await;
+    let joining_disk_warnings = check_joining_disks(&effect.nodes, &joining_reports);
     warnings.extend(joining_disk_warnings.iter().cloned());
+    let reports = joining_reports.values().flatten().chain(&status.nodes);
+    let hosts = HostMap::new(&next, reports);
+    // A cluster on a single host is warned only when it grows, in case `--machine` was forgotten.
+    if hosts.has_multiple_hosts() || joining.count() > 0 {
+        warnings.extend(hosts.shared_host_warnings());
+    }
     blockers.extend(unreachable);
     for spec in next.nodes() {
         let others = next.nodes().iter().filter(|n| n.id != spec.id);
@@ -358,7 +365,7 @@ fn partition_count_warning(nodes: &[NodePlan], partitions: u16) -> Option<Warnin
     })
 }
 
-fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) -> Vec<Warning> {
+fn node_warnings(current: &Layout, apply: &ApplyLayoutRequest) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for spec in &apply.nodes {
         if let Some(old) = current.node(spec.id)
@@ -370,28 +377,6 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) ->
                 format!(
                     "{} will move to another region with all its data.",
                     spec.name
-                ),
-            ));
-        }
-    }
-    for node in next.nodes() {
-        if current.node(node.id).is_some() || is_loopback(&node.quic) {
-            continue;
-        }
-        let other = next.nodes().iter().find(|other| {
-            host_of(&other.quic) == host_of(&node.quic)
-                && other.machine_name() != node.machine_name()
-        });
-        if let Some(other) = other {
-            let name = &node.name;
-            let machine = other.machine_name();
-            warnings.push(Warning::for_node(
-                WarningCode::SharedHost,
-                name,
-                format!(
-                    "{name} shares a host with {}: replicas may be colocated. If this is the \
-                     same machine, re-enroll {name} with --machine {machine}.",
-                    other.name
                 ),
             ));
         }

@@ -221,6 +221,8 @@ impl Driver {
             %address,
             "up"
         );
+        self.same_host.locate(node);
+        self.node.set_same_host_peers(self.same_host.report());
         self.handle_input(Input::Up(node));
         self.update_readiness();
     }

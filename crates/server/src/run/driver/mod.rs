@@ -46,6 +46,7 @@ use super::saturated_flows::SaturatedFlows;
 use crate::config::{FrontendConfig, Network};
 use crate::feature_levels::feature_levels;
 use crate::host::colocated_nodes::ColocatedNodes;
+use crate::host::same_host::SameHostDetector;
 use crate::observe::metrics::{Metrics, SetMetric as _};
 use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
@@ -221,6 +222,7 @@ pub(crate) struct Driver {
     follow_ups: Vec<Input>,
     warnings: PeerWarnings,
     processes: PeerProcessTable,
+    same_host: SameHostDetector,
     traffic: TrafficMeter,
     /// Whether a stop was requested. Before draining, the node lets subscribers poll their last
     /// messages.
@@ -258,6 +260,7 @@ impl Driver {
             backlogs: BacklogTable::new(rand::random(), config.notify_backlog_bytes),
             relayed: ForwardedRequests::default(),
             is_stopping: false,
+            same_host: SameHostDetector::new(node.layouts().newest().cluster(), config.id),
             node,
             config,
             readiness,

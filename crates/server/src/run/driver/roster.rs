@@ -69,6 +69,8 @@ impl Driver {
             .values()
             .map(|spec| (spec.id, spec.name.clone()))
             .collect();
+        self.same_host.retain(|node| all.contains_key(node));
+        self.node.set_same_host_peers(self.same_host.report());
         let roster: Vec<NodeSpec> = all.into_iter().map(|(_, spec)| spec).collect();
         if roster != before {
             self.metrics.add_peers(self.peers.values());

@@ -136,6 +136,7 @@ fn node_status() -> NodeStatus {
         has_failed_disk: false,
         are_hints_full: true,
         cluster_settings: [(text("max_siblings"), text("64"))].into(),
+        same_host_peers: None,
         superseded: Vec::new(),
         traffic: TrafficStats {
             seconds: 10,

@@ -145,6 +145,13 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
         ("buckets-same", ReplicaReply::Buckets(None)),
         ("status", ReplicaReply::Status(Box::new(node_status()))),
         (
+            "status-same-host",
+            ReplicaReply::Status(Box::new(NodeStatus {
+                same_host_peers: Some(vec![2]),
+                ..node_status()
+            })),
+        ),
+        (
             "incomplete",
             ReplicaReply::Incomplete {
                 record: Bytes::from_static(&[1, 0, 0]),
