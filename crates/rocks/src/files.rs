@@ -9,8 +9,10 @@ use rocksdb::{ColumnFamily, DB};
 use crate::column;
 use crate::space::numeric_property;
 
-/// The only file in the database directory that is not RocksDB's (see `integrity::last_run`).
+/// A file in the database directory that is not RocksDB's (see `integrity::last_run`).
 pub(crate) const LAST_RUN: &str = "LAST_RUN";
+/// The only other such file (see `corrupt_files`).
+pub(crate) const CORRUPT_FILES: &str = "CORRUPT_FILES";
 
 /// The combined size of a blob file's header and footer, in bytes.
 pub(crate) const BLOB_FILE_OVERHEAD: u64 = 62;
@@ -19,7 +21,7 @@ pub(crate) const BLOB_FILE_OVERHEAD: u64 = 62;
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct DataFile {
     pub(crate) path: PathBuf,
-    bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl DataFile {

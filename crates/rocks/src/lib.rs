@@ -26,6 +26,7 @@
 
 mod committer;
 mod compactor;
+mod corrupt_files;
 mod counters;
 mod directory;
 mod file_limit;
@@ -59,6 +60,7 @@ use quorate_storage::{
 use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions};
 
 use committer::{Committer, QueuedBatch};
+use corrupt_files::CorruptFiles;
 use directory::{Directory, io_error};
 use file_limit::FileLimit;
 use incomplete_blobs::delete_incomplete_blobs;
@@ -131,6 +133,7 @@ pub struct Rocks {
     times: Arc<ReadLatencyTracker>,
     /// `None` until prefetch is enabled.
     readers: Option<ReaderPool>,
+    corrupt_files: CorruptFiles,
     db: Arc<DB>,
     /// Declared last, so that the directory lock is released only after the database is closed.
     directory: Directory,
@@ -250,6 +253,8 @@ impl Rocks {
                 file_limit,
             )
         };
+        let corrupt_files = CorruptFiles::start(Arc::clone(&db))
+            .map_err(io_error("start a thread for", db.path()))?;
         let log = new_log(files);
         let direct_log = (durability == Durability::Os).then(|| new_log(None));
         let committer =
@@ -274,6 +279,7 @@ impl Rocks {
             reads: ReadMemoryTracker::default(),
             times,
             readers: None,
+            corrupt_files,
             db,
             directory,
         })
@@ -353,6 +359,22 @@ impl Rocks {
             written: self.written,
             synced: self.synced,
         }))
+    }
+
+    /// Converts the error of a failed read, and records any corruption. `key` is the one that was
+    /// read. For a scan, the failure is at or after `key`.
+    fn read_error(&self, family: Family, key: &[u8], error: rocksdb::Error) -> StorageError {
+        let is_corruption = error.kind() == ErrorKind::Corruption;
+        let reason = error.into_string();
+        if !is_corruption {
+            return StorageError::Io { family, reason };
+        }
+        self.corrupt_files.report(&reason);
+        StorageError::Corrupt {
+            family,
+            key: Bytes::copy_from_slice(key),
+            reason,
+        }
     }
 
     /// Returns a shared handle to the database's live counters.
@@ -450,22 +472,6 @@ fn seek<'a>(
     rows
 }
 
-/// Converts the error of a failed read. `key` is the one that was read. For a scan, the failure is
-/// at or after `key`.
-fn read_error(family: Family, key: &[u8], error: rocksdb::Error) -> StorageError {
-    match error.kind() {
-        ErrorKind::Corruption => StorageError::Corrupt {
-            family,
-            key: Bytes::copy_from_slice(key),
-            reason: error.into_string(),
-        },
-        _ => StorageError::Io {
-            family,
-            reason: error.into_string(),
-        },
-    }
-}
-
 impl Storage for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if let Some(value) = self.overlay.get(family, key) {
@@ -475,7 +481,7 @@ impl Storage for Rocks {
         // file that could contain the key, or excluded the file by its filter.
         match lookup(&self.db, &self.times, family, key) {
             Ok(value) => Ok(value.map(|value| self.reads.track(Bytes::copy_from_slice(&value)))),
-            Err(error) => Err(read_error(family, key, error)),
+            Err(error) => Err(self.read_error(family, key, error)),
         }
     }
 
@@ -559,7 +565,7 @@ impl Storage for Rocks {
         // status.
         stored
             .status()
-            .map_err(|error| read_error(family, &last, error))?;
+            .map_err(|error| self.read_error(family, &last, error))?;
         for (key, value) in unwritten {
             if let Some(value) = value
                 && visitor(key, value).is_break()
@@ -705,6 +711,10 @@ impl Storage for Rocks {
             block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
             reads_hang: self.readers.as_ref().is_some_and(ReaderPool::reads_hang),
         }
+    }
+
+    fn corrupt_files(&self) -> Vec<String> {
+        self.corrupt_files.names()
     }
 
     fn close_with(

@@ -349,6 +349,13 @@ pub trait Storage {
         Stats::default()
     }
 
+    /// The names of the first few files in which the engine has found a corrupt block, also before
+    /// a restart. If it cannot tell which file has the block, it lists the candidates. Reads
+    /// nothing from the disk.
+    fn corrupt_files(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Waits until everything committed is written and synced, and closes the engine.
     /// `before_release` runs while this process still holds the data directory, so no other process
     /// can open it yet.

@@ -1,6 +1,7 @@
 //! Tests of the RocksDB engine, including disk failures.
 
 mod conformance;
+mod corrupt_files;
 mod engine;
 #[cfg(target_os = "linux")]
 mod failed_writes;
