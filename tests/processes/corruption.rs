@@ -2,9 +2,11 @@
 //!
 //! - Blocks are corrupted on disk, as by bad sectors. The node never returns corrupt data, never
 //!   reports a corrupt key as absent, and repairs its records from the other replicas.
+//! - A node reports a corrupt block until it is rebuilt, and blocks the restart of other nodes.
 //! - The data directory is deleted while the node runs. The node acknowledges nothing more.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +14,8 @@ use quorate_tests::{Cluster, http, short_intervals, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
+
+use crate::common::{assert_says, run};
 
 const KEYS: usize = 600;
 /// The default number of partitions of a cluster.
@@ -125,6 +129,74 @@ fn corrupt_blocks_are_repaired_from_other_replicas() {
     for other in [1, 3] {
         cluster.node(other).signal(Signal::CONT);
     }
+}
+
+/// Waits until exactly these warning codes block a restart.
+#[track_caller]
+fn await_blockers(cluster: &Cluster, codes: &[&str]) {
+    let check = || cluster.cli(&["status", "--check-restart", "-o", "json"]);
+    let is_reached = wait_until(SOON, || {
+        let report = check().json();
+        let warnings = report["warnings"].as_array();
+        warnings.is_some_and(|warnings| warnings.iter().map(|w| &w["code"]).eq(codes))
+    });
+    assert!(is_reached, "{}", check().text());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_corrupt_block_fails_the_restart_check_until_the_node_is_rebuilt() {
+    const KEYS: usize = 100;
+    const REMEDY_CHECK: &str = "status --check-restart --ignore corrupt_block,certificate_expired";
+    let mut cluster = Cluster::init_as(3, 0, &["--partitions", "16"]);
+    cluster.start_all();
+    let agent = http();
+    for number in 0..KEYS {
+        let url = cluster.url(1, "b", &format!("key-{number}?w=3"));
+        let response = agent.put(&url).send(value(number)).expect("a response");
+        assert_eq!(response.status(), 204, "{url}");
+    }
+    cluster.stop_node(2, CLOSE_MAX);
+    // Ignoring some codes does not hide a node that is down.
+    assert_says(&run(&cluster, 1, REMEDY_CHECK), "[node_down]");
+    let misspelled = run(&cluster, 2, "status --check-restart --ignore node_dwon");
+    assert_says(&misspelled, "unknown warning code");
+    run(&cluster, 2, "status --check --ignore node_down");
+
+    let data = cluster.data_dir(2);
+    let size = |path: &PathBuf| path.metadata().expect("a file").len();
+    let table = files(&data)
+        .into_iter()
+        .filter(|path| path.extension().is_some_and(|e| e == "sst"))
+        .max_by_key(size)
+        .expect("a table");
+    let file = fs::File::options().write(true).open(&table).unwrap();
+    file.write_all_at(&[0xff; 4], size(&table) / 2).unwrap();
+    cluster.start_node(2);
+    cluster.await_all();
+    for number in 0..KEYS {
+        let url = cluster.url(2, "b", &format!("key-{number}"));
+        agent.get(&url).call().expect("a response");
+    }
+    // The records are repaired, but the block remains.
+    await_blockers(&cluster, &["corrupt_block"]);
+    let report = run(&cluster, 1, "status --check");
+    assert_says(&report, "Rebuild node-2");
+    assert_says(&report, table.file_name().unwrap().to_str().unwrap());
+
+    cluster.kill_node(2);
+    cluster.start_node(2);
+    cluster.await_all();
+    await_blockers(&cluster, &["corrupt_block"]);
+    run(&cluster, 1, "status --check-restart");
+
+    let remedy_check: Vec<&str> = REMEDY_CHECK.split(' ').collect();
+    assert!(wait_until(SOON, || cluster.cli(&remedy_check).code == Some(0)));
+    cluster.stop_node(2, CLOSE_MAX);
+    fs::rename(&data, data.with_extension("corrupt")).expect("moved aside");
+    cluster.start_node(2);
+    cluster.await_all();
+    await_blockers(&cluster, &[]);
 }
 
 #[test]

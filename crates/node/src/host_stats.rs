@@ -27,6 +27,8 @@ pub struct HostStats {
     pub disk_reserve_bytes: u64,
     /// Whether disk reads are taking seconds.
     pub reads_hang: bool,
+    /// The first few database files that have or may have a corrupt block.
+    pub corrupt_files: Vec<String>,
     /// Whether the node's thread was hardly ever idle since the last report.
     pub is_saturated: bool,
     /// The node's wall clock, in milliseconds since the Unix epoch. 0 if unknown. The expiry times

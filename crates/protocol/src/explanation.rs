@@ -255,6 +255,10 @@ pub struct NodeStatus {
     /// knows no peer on another host. Version 0.2 omits this field.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub same_host_peers: Option<Vec<u64>>,
+    /// The first few database files that have or may have a corrupt block. `None` if the node knows
+    /// of no such block, or runs 0.2.0.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub corrupt_files: Option<Vec<String>>,
 }
 
 /// The keys of one bucket whose counter totals are near their size limit.

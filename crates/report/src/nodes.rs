@@ -85,6 +85,9 @@ pub struct ReportedStatus {
     pub disk_reserve_bytes: u64,
     /// Disk write backlog in bytes. Above its limit, the node rejects writes as overloaded.
     pub disk_backlog_bytes: u64,
+    /// The first few database files that have or may have a corrupt block. Absent if none is known.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub corrupt_files: Option<Vec<String>>,
     /// The number of requests in progress.
     pub in_flight: u64,
     /// Names of unreachable peers.
@@ -130,6 +133,7 @@ impl ReportedStatus {
             disk_free_bytes: status.disk_free_bytes,
             disk_reserve_bytes: status.disk_reserve_bytes,
             disk_backlog_bytes: status.disk_backlog_bytes,
+            corrupt_files: status.corrupt_files.clone(),
             in_flight: status.in_flight,
             unreachable: status.unreachable.clone(),
             version: status.release.clone(),

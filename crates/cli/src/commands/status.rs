@@ -52,6 +52,19 @@ pub(crate) struct StatusArgs {
     #[arg(long, conflicts_with_all = ["check", "nodes"])]
     check_restart: bool,
 
+    /// With --check-restart, ignore the warnings with these codes, on all nodes
+    ///
+    /// Use this if stopping a node is the remedy, as for `corrupt_block`, and stop only that node.
+    #[arg(
+        long,
+        value_name = "CODE",
+        value_delimiter = ',',
+        value_parser = parse_warning_code,
+        requires = "check_restart",
+        conflicts_with_all = ["check", "nodes"]
+    )]
+    ignore: Vec<WarningCode>,
+
     /// Show one row per node instead of per machine
     #[arg(long)]
     nodes: bool,
@@ -86,7 +99,7 @@ impl StatusArgs {
             Ok(overview)
         })?;
         if self.check_restart {
-            return check_restart(overview, format);
+            return check_restart(overview, &self.ignore, format);
         }
         match format {
             Format::Json => output::json(&overview)?,
@@ -99,10 +112,19 @@ impl StatusArgs {
     }
 }
 
-/// Fails if a warning blocks a rolling restart.
-fn check_restart(mut overview: Overview, format: Format) -> Result<(), Failure> {
-    overview.warnings.retain(|w| w.code.blocks_restart());
-    let blockers = overview.warnings;
+fn parse_warning_code(text: &str) -> Result<WarningCode, &'static str> {
+    serde_json::from_value(text.into())
+        .map_err(|_| "unknown warning code; see docs/reference/warnings.md")
+}
+
+/// Fails if a warning blocks a rolling restart, unless its code is ignored.
+fn check_restart(
+    overview: Overview,
+    ignored: &[WarningCode],
+    format: Format,
+) -> Result<(), Failure> {
+    let mut blockers = overview.warnings;
+    blockers.retain(|warning| warning.code.blocks_restart() && !ignored.contains(&warning.code));
     match format {
         Format::Json => output::json(&json!({ "warnings": blockers }))?,
         Format::Table if blockers.is_empty() => output::line("Nothing blocks a node restart.")?,

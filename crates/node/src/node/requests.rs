@@ -106,6 +106,7 @@ impl Node {
         let monitored = self.cx.monitoring.monitored();
         let has_idle_peers = self.cx.peers.keys().any(|node| !monitored.contains(node));
         let monitored = has_idle_peers.then(|| monitored.iter().map(|node| node.0).collect());
+        let corrupt_files = self.cx.host_stats.corrupt_files.clone();
         NodeStatus {
             id: self.cx.config.me.0,
             name: self.cx.name_of(self.cx.config.me),
@@ -169,6 +170,7 @@ impl Node {
                 .are_hints_nearly_full(self.cx.config.limits.hint_bytes_max),
             cluster_settings: self.cluster_settings(),
             same_host_peers: self.same_host_peers.clone(),
+            corrupt_files: (!corrupt_files.is_empty()).then_some(corrupt_files),
         }
     }
 

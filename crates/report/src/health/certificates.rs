@@ -5,9 +5,53 @@ use quorate_protocol::CertificateValidity;
 use crate::nodes::{NodeOverview, ReportedStatus};
 use crate::warning::{Warning, WarningCode};
 
+/// A certificate counts as expired this many seconds early, because a restart that begins now may
+/// need new connections until then.
+const RESTART_S_MAX: u64 = 600;
+
+/// Warns if a node certificate has expired or is due for renewal.
+pub(super) fn expiry_warning(name: &str, reported: &ReportedStatus) -> Option<Warning> {
+    expired_warning(name, reported).or_else(|| renewal_warning(name, reported))
+}
+
+/// Warns if a node certificate or its CA has expired, or would expire during a restart.
+fn expired_warning(name: &str, reported: &ReportedStatus) -> Option<Warning> {
+    let certificate = &reported.certificate;
+    let restart_end_s = reported.clock_s.saturating_add(RESTART_S_MAX);
+    let state = |until_s| {
+        if until_s < reported.clock_s {
+            "expired"
+        } else {
+            "about to expire"
+        }
+    };
+    let message = if certificate.ca_until_s > 0 && certificate.ca_until_s < restart_end_s {
+        let state = state(certificate.ca_until_s);
+        format!(
+            "Certificate {state} on {name}: its CA is invalid after {}, so new connections fail, \
+             and any restart can isolate the node. Rotate the CA: see \
+             docs/operating/certificates.md.",
+            certificate.format_ca_expiry()
+        )
+    } else if certificate.until_s < restart_end_s && certificate.is_due(reported.clock_s) {
+        // Without `is_due`, a certificate that lasts only minutes would always count as expired.
+        let state = state(certificate.until_s);
+        format!(
+            "Certificate {state} on {name}: it is invalid after {}, so new connections fail, and \
+             any restart can isolate the node. Run `quorate certificates renew --offline DIR` on \
+             the machine with the CA key, and copy the new files to the running node.",
+            certificate.format_expiry()
+        )
+    } else {
+        return None;
+    };
+    let code = WarningCode::CertificateExpired;
+    Some(Warning::for_node(code, name, message))
+}
+
 /// Warns if a node certificate is due for renewal. [`ca_expiry_warning`] covers certificates that
 /// expire with their CA, because a renewal would not extend them.
-pub(super) fn renewal_warning(name: &str, reported: &ReportedStatus) -> Option<Warning> {
+fn renewal_warning(name: &str, reported: &ReportedStatus) -> Option<Warning> {
     let certificate = &reported.certificate;
     if !certificate.is_due(reported.clock_s) || certificate.is_capped_by_ca() {
         return None;

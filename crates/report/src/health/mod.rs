@@ -294,9 +294,10 @@ fn self_reported_warnings(name: &str, reported: &ReportedStatus) -> Vec<Warning>
             ),
         ));
     }
+    warnings.extend(corrupt_block_warning(name, reported));
     let overload = reported.traffic.overload.iter();
     warnings.extend(overload.flat_map(|overload| overload::warnings(overload, name)));
-    warnings.extend(certificates::renewal_warning(name, reported));
+    warnings.extend(certificates::expiry_warning(name, reported));
     if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
         warnings.push(Warning::for_node(
             WarningCode::DiskSlow,
@@ -333,6 +334,17 @@ fn self_reported_warnings(name: &str, reported: &ReportedStatus) -> Vec<Warning>
         ));
     }
     warnings
+}
+
+/// Warns about a corrupt block, which remains in its file after its records are repaired.
+fn corrupt_block_warning(name: &str, reported: &ReportedStatus) -> Option<Warning> {
+    let files = reported.corrupt_files.as_ref()?.join(", ");
+    let message = format!(
+        "Corrupt block on {name} (suspect files: {files}): a compaction that reads it stops all \
+         writes on this node. Rebuild {name} before you stop any other node: see \
+         docs/operating/failures.md#corrupt-blocks."
+    );
+    Some(Warning::for_node(WarningCode::CorruptBlock, name, message))
 }
 
 /// Warns if the largest partition is much larger than the average. All its replicas report it, so

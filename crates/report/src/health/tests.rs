@@ -70,7 +70,7 @@ fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
 fn a_certificate_that_is_due_for_renewal_is_a_warning() {
     let certificate = |renew_s| CertificateValidity {
         since_s: NOW - 100,
-        until_s: NOW + 100,
+        until_s: NOW + 1_000,
         renew_s,
         ca_until_s: 2 * NOW,
     };
@@ -85,6 +85,42 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
         &["node-2"],
         &["after 20", "certificates renew"],
     );
+}
+
+/// Returns the warnings that block a restart if node 2 has a certificate with these times.
+fn certificate_blockers(renew_s: u64, until_s: u64, ca_until_s: u64) -> Vec<Warning> {
+    let mut warnings = warnings_after_change(|status| {
+        status.nodes[1].certificate = CertificateValidity {
+            since_s: NOW - 10_000,
+            until_s,
+            renew_s,
+            ca_until_s,
+        };
+    });
+    warnings.retain(|warning| warning.code.blocks_restart());
+    warnings
+}
+
+#[test]
+fn an_expired_certificate_or_ca_blocks_restarts() {
+    let due = NOW - 100;
+    let later = 2 * NOW;
+    for (renew_s, until_s, ca_until_s, facts) in [
+        (due, NOW - 1, later, ["expired", "renew --offline"]),
+        (due, NOW - 1, 0, ["expired", "renew --offline"]),
+        (due, NOW + 500, later, ["about to", "renew --offline"]),
+        (due, NOW - 1, NOW - 1, ["expired", "Rotate the CA"]),
+        (later, later, NOW + 500, ["about to", "Rotate the CA"]),
+    ] {
+        let blockers = certificate_blockers(renew_s, until_s, ca_until_s);
+        assert_warning(&blockers, Code::CertificateExpired, &["node-2"], &facts);
+    }
+}
+
+#[test]
+fn a_certificate_that_outlasts_a_restart_or_is_not_due_blocks_nothing() {
+    assert_eq!(certificate_blockers(NOW, NOW + 700, NOW + 700), []);
+    assert_eq!(certificate_blockers(NOW + 200, NOW + 300, 2 * NOW), []);
 }
 
 #[test]

@@ -123,6 +123,8 @@ warning_codes! {
     DiskSlow: Warning,
     /// A node has corrupt records that are not repaired yet.
     CorruptRecords: Warning,
+    /// A database file of a node has a corrupt block.
+    CorruptBlock: Critical,
     /// A partition has at least 1 GiB and four times the average size.
     LargePartition: Warning,
     /// Redis keys without a TTL are filling a disk.
@@ -145,6 +147,8 @@ warning_codes! {
     RegionClockConflict: Critical,
     /// A node certificate is due for renewal.
     CertificateExpiring: Warning,
+    /// A node certificate or its CA has expired, or expires within 10 minutes.
+    CertificateExpired: Critical,
     /// The certificate that the CLI uses is due for renewal.
     ClientCertificateExpiring: Warning,
     /// The CA that issued a node's certificate expires within 60 days.
@@ -246,34 +250,40 @@ warning_codes! {
 }
 
 impl WarningCode {
-    /// Whether a rolling restart must wait for this condition to end: some replicas cannot serve
-    /// requests or lack data, so stopping another one could break a quorum.
+    /// Whether a rolling restart must wait for this condition to end, because stopping a node could
+    /// break a quorum. Every code above severity `info` blocks, unless it is listed as harmless.
     #[must_use]
     pub fn blocks_restart(self) -> bool {
-        matches!(
+        let is_harmless = matches!(
             self,
-            Self::QuorumUnavailable
-                | Self::LayoutQuorumUnavailable
-                | Self::AvailabilityUnknown
-                | Self::NodeCatchingUp
-                | Self::NodeDown
-                | Self::MachineDown
-                | Self::NodeFailed
-                | Self::NodeNotReady
-                | Self::NodeUnhealthy
-                | Self::NodeInactive
-                | Self::NodeRecovering
-                | Self::NodePartitioned
-                | Self::PeerUnreachable
-                | Self::RegionUnreachable
-                | Self::RegionLinkDown
-                | Self::RegionLinkSaturated
-                | Self::DiskFull
-                | Self::CorruptRecords
-                | Self::ClockFault
-                | Self::LayoutChangeBlocked
-                | Self::LayoutOutdated
-        )
+            // These follow from the layout, so waiting does not help.
+            Self::BucketWithoutReplicas
+                | Self::UnderReplicated
+                | Self::SharedHost
+                | Self::LastRegionLeaving
+                // The remedy may be a restart.
+                | Self::SettingsMismatch
+                | Self::SecretMismatch
+                // Another code blocks once a replica is affected.
+                | Self::HintsPending
+                | Self::HintsFull
+                | Self::NodeOverloaded
+                | Self::DiskSpaceLow
+                | Self::KeysWithoutTtl
+                | Self::ClockSkew
+                | Self::CertificateExpiring
+                | Self::CaExpiring
+                // All replicas serve requests.
+                | Self::MaintenanceOverdue
+                | Self::LargePartition
+                | Self::ClientCertificateExpiring
+                | Self::BackupFailing
+                | Self::BackupOverdue
+                | Self::BackupDegraded
+                | Self::CleanupPending
+                | Self::RepairPending
+        );
+        self.severity() != Severity::Info && !is_harmless
     }
 }
 
@@ -301,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_lists_exactly_the_codes_that_block_restarts() {
+    fn the_reference_lists_exactly_the_codes_that_are_harmless_for_restarts() {
         let page = include_str!("../../../../docs/reference/warnings.md");
         let (_, section) = page.split_once("\n## Rolling restarts\n").unwrap();
         let list: Vec<&str> = section
@@ -311,7 +321,8 @@ mod tests {
             .collect();
         for code in WarningCode::ALL {
             let is_listed = list.iter().any(|line| line.contains(&format!("`{code}`")));
-            assert_eq!(is_listed, code.blocks_restart(), "{code}");
+            let is_harmless = is_listed || code.severity() == Severity::Info;
+            assert_eq!(is_harmless, !code.blocks_restart(), "{code}");
         }
     }
 }

@@ -179,6 +179,7 @@ impl Driver {
             disk_free_bytes: sample.free_bytes,
             disk_reserve_bytes: sample.reserve_bytes,
             reads_hang: stats.reads_hang,
+            corrupt_files: self.node.storage().corrupt_files(),
             is_saturated: self.health.was_saturated_since_last_check(uptime),
             clock_ms,
             certificate,

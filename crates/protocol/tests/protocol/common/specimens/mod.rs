@@ -134,6 +134,7 @@ fn node_status() -> NodeStatus {
             non_voting: vec![3],
         }],
         has_failed_disk: false,
+        corrupt_files: None,
         are_hints_full: true,
         cluster_settings: [(text("max_siblings"), text("64"))].into(),
         same_host_peers: None,

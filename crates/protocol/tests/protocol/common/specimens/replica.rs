@@ -152,6 +152,13 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
             })),
         ),
         (
+            "status-corrupt-files",
+            ReplicaReply::Status(Box::new(NodeStatus {
+                corrupt_files: Some(vec!["000012.sst".to_owned()]),
+                ..node_status()
+            })),
+        ),
+        (
             "incomplete",
             ReplicaReply::Incomplete {
                 record: Bytes::from_static(&[1, 0, 0]),
