@@ -4,8 +4,7 @@
 //! readiness, the bootstrap throttle or a new layout, because they also need other components.
 
 use quorate_protocol::{
-    DescribeResponse, Header, KeyspaceCoverage, MaintenanceStatus, NodeStatus, Rejection, Request,
-    Response,
+    DescribeResponse, Header, KeyspaceCoverage, NodeStatus, Rejection, Request, Response,
 };
 
 use crate::api::Event;
@@ -90,11 +89,16 @@ impl Node {
 
     /// Builds this node's status report.
     pub(crate) fn own_status(&mut self) -> NodeStatus {
-        let maintenance = MaintenanceStatus {
-            keys_with_tombstones: self.cx.keys_with_tombstones(),
-            ..self.maintenance_status()
-        };
-        let keyspaces = self.keyspace_statuses();
+        let mut status = self.in_memory_status();
+        status.maintenance.keys_with_tombstones = self.cx.keys_with_tombstones();
+        status.keyspaces = self.keyspace_statuses();
+        status
+    }
+
+    /// Builds this node's status report without reading the disk. It lacks the keyspaces and the
+    /// number of keys with tombstones.
+    pub fn in_memory_status(&mut self) -> NodeStatus {
+        let maintenance = self.maintenance_status();
         let peers = self.cx.peers.iter().filter(|(_, peer)| !peer.up);
         let keys = self.cx.keys_held();
         let unhealthy: Vec<_> = self
@@ -162,7 +166,7 @@ impl Node {
                 .cx
                 .buckets
                 .bucket_names_with_coverage(KeyspaceCoverage::NoReplicas),
-            keyspaces,
+            keyspaces: Vec::new(),
             has_failed_disk: self.cx.replica.disk_failure().is_some(),
             are_hints_full: self
                 .cx

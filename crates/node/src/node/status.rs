@@ -9,8 +9,8 @@ use std::time::Duration;
 use quorate_protocol::{
     ExpiredDataUsage, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
     LayoutHistoryEntry, LayoutReply, LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus,
-    Message, NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request,
-    Symptom, VnodeId,
+    Message, NamedKeyspace, NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply,
+    ReplicaRequest, Request, Symptom, VnodeId,
 };
 use quorate_ring::{MachineReachability, NodeId, NodeSpec};
 use quorate_storage::Storage;
@@ -369,20 +369,32 @@ impl Node {
     /// files. Each description is a sentence without a final period.
     #[must_use]
     pub fn faults(&self) -> Vec<String> {
-        let own = self.cx.config.secret.id();
-        let others = self
-            .cx
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.secret.is_some_and(|secret| secret != own));
-        let secrets = others.map(|(node, _)| {
+        let secrets = self.peers_with_other_secret().map(|node| {
             format!(
                 "cluster secret mismatch between {} and {}",
                 self.cx.name_of(self.cx.config.me),
-                self.cx.name_of(*node)
+                self.cx.name_of(node)
             )
         });
         self.cx.clock_fault().into_iter().chain(secrets).collect()
+    }
+
+    /// The number of reachable peers whose `secret` file differs from this node's.
+    #[must_use]
+    pub fn secret_mismatch_count(&self) -> usize {
+        self.peers_with_other_secret()
+            .filter(|node| self.cx.is_up(*node))
+            .count()
+    }
+
+    /// The peers whose latest report showed a different secret.
+    fn peers_with_other_secret(&self) -> impl Iterator<Item = NodeId> {
+        let own = self.cx.config.secret.id();
+        self.cx
+            .peers
+            .iter()
+            .filter(move |(_, peer)| peer.secret.is_some_and(|secret| secret != own))
+            .map(|(node, _)| *node)
     }
 
     /// The values of the settings that must match on all nodes, by their names in `node.toml`.
@@ -425,6 +437,12 @@ impl Node {
     #[must_use]
     pub fn layout_history(&self) -> Option<Vec<LayoutHistoryEntry>> {
         Some(self.cx.known_layouts().ok()?.history)
+    }
+
+    /// The keyspaces in use, with their names.
+    #[must_use]
+    pub fn named_keyspaces(&self) -> Vec<NamedKeyspace> {
+        self.cx.buckets.named_keyspaces()
     }
 
     /// The live layouts that this node knows.
