@@ -87,4 +87,5 @@ mod timeouts;
 mod transfer;
 mod ttl;
 mod updates;
+mod warning_metrics;
 mod watches;

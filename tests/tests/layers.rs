@@ -150,6 +150,7 @@ fn report_imports_follow_the_layers() {
         "availability keyspace_purge regions staged stalls",
         "health progress",
         "overview",
+        "local",
     ];
     assert_layers("report", &[], layers);
 }

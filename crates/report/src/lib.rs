@@ -4,6 +4,7 @@
 //! Each report is a pure function of the status and layouts that the nodes return.
 //!
 //! - [`Overview`]: node and region status, health [`Warning`]s and current [`Availability`].
+//! - [`LocalChecks`]: the warnings that one node can derive by itself, for its metrics.
 //! - [`LayoutPlan`]: how much data the [staged changes](StagedChange) would move.
 //! - [`LayoutProgress`]: rebalance progress, the nodes that stall it, and the [`KeyspacePurge`]
 //!   status of removed regions.
@@ -15,6 +16,7 @@ mod availability;
 mod fixtures;
 mod health;
 mod keyspace_purge;
+mod local;
 mod machines;
 mod moves;
 mod nodes;
@@ -32,6 +34,7 @@ pub use health::availability::down_nodes_hint;
 pub use health::hosts::HostMap;
 pub use health::redundancy::required_machine_warning;
 pub use keyspace_purge::{KeyspacePurge, KeyspacePurgeState};
+pub use local::LocalChecks;
 pub use machines::{MachineMap, group_in_order};
 pub use moves::KeyspaceDiff;
 pub use nodes::{NodeOverview, NodeState, ReportedStatus};

@@ -4,7 +4,7 @@ use quorate_protocol::{
     BackupStatus, CertificateValidity, LargestPartitionStats, MaintenanceStatus, NodeStatus,
     NonExpiringKeyStats, PendingHints, TrafficStats,
 };
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
 /// Whether a node can serve requests.
@@ -66,6 +66,32 @@ pub struct NodeOverview {
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(schema_with = reported_schema))]
     pub reported: Option<ReportedStatus>,
+}
+
+impl NodeOverview {
+    /// Describes a node, which counts as down if it has not reported. The ownership is left at 0.
+    pub(crate) fn new(spec: &NodeSpec, reported: Option<&NodeStatus>) -> NodeOverview {
+        NodeOverview {
+            id: spec.id,
+            name: spec.name.clone(),
+            quic: spec.quic.clone(),
+            http: spec.http.clone(),
+            region: spec.region.clone(),
+            zone: spec.zone.clone(),
+            machine: spec.machine_name().to_owned(),
+            weight: spec.weight,
+            state: match reported {
+                None => NodeState::Down,
+                Some(NodeStatus {
+                    not_ready: None, ..
+                }) => NodeState::Up,
+                Some(_) => NodeState::NotReady,
+            },
+            reason: reported.and_then(|reported| reported.not_ready.clone()),
+            ownership: 0.0,
+            reported: reported.map(ReportedStatus::from_node_status),
+        }
+    }
 }
 
 /// The status that a node reports about itself.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::addresses::host_of;
 use crate::availability::Availability;
 use crate::machines::MachineMap;
-use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
+use crate::nodes::{NodeOverview, NodeState};
 use crate::regions::{self, RegionOverview};
 use crate::warning::{Warning, WarningCode};
 use crate::{health, keyspace_purge};
@@ -77,27 +77,12 @@ impl Overview {
                     .iter()
                     .find(|reported| reported.id == spec.id.0);
                 let own = load.get(&spec.id).copied().unwrap_or(0);
-                NodeOverview {
-                    id: spec.id,
-                    name: spec.name.clone(),
-                    quic: spec.quic.clone(),
-                    http: spec.http.clone(),
-                    region: spec.region.clone(),
-                    zone: spec.zone.clone(),
-                    machine: spec.machine_name().to_owned(),
-                    weight: spec.weight,
-                    state: match reported {
-                        None if is_cut_off(status, spec) || is_late(spec) => NodeState::Partitioned,
-                        None => NodeState::Down,
-                        Some(NodeStatus {
-                            not_ready: None, ..
-                        }) => NodeState::Up,
-                        Some(_) => NodeState::NotReady,
-                    },
-                    reason: reported.and_then(|reported| reported.not_ready.clone()),
-                    ownership: f64::from(own) / f64::from(replicas.max(1)),
-                    reported: reported.map(ReportedStatus::from_node_status),
+                let mut node = NodeOverview::new(spec, reported);
+                node.ownership = f64::from(own) / f64::from(replicas.max(1));
+                if reported.is_none() && (is_cut_off(status, spec) || is_late(spec)) {
+                    node.state = NodeState::Partitioned;
                 }
+                node
             })
             .collect();
         nodes.sort_by_key(|node| node.id);
@@ -106,14 +91,7 @@ impl Overview {
         let last_backup = health::backups::latest_backup_note(&nodes);
         let rejections = health::redis::rejection_note(&nodes);
         let offenders = health::overload::client_limit_notes(&nodes);
-        let mut warnings = health::warnings(&nodes, &regions, &links, status, now_s);
-        warnings.splice(
-            0..0,
-            regions::warnings(&regions, &links, &status.node, local_region),
-        );
-        let redundancy = health::redundancy::warnings(status, layout);
-        let machines = MachineMap::from_specs(layout.nodes());
-        warnings.extend(Warning::group_by_machine(&redundancy, &machines));
+        let warnings = health::run_checks(&nodes, &regions, &links, status, layout, now_s);
         // Leave the availability unset if replicas may have been removed. The caller then fetches
         // the layout history and calls `check_availability`, which detects the removal.
         let availability = if health::redundancy::may_have_reduced_replicas(layout) {

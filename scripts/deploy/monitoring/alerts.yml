@@ -4,8 +4,13 @@
 #   critical  Clients get errors. Act at once.
 #   warning   The cluster still responds to its clients. Act within a day.
 #
+# QuorateClusterWarning and QuorateNodeWarning take their severity from the warning.
+#
 # The label `instance` is the address at which Prometheus scrapes a node. Each `runbook_url` is a
 # path in the repository. To make it a link, put the address of your copy of the guides before it.
+#
+# docs/reference/warnings.md#alerts lists the alert for each warning of `quorate status`. Nodes of
+# version 0.2 do not export quorate_warning, so rules that also use other metrics still cover them.
 groups:
   - name: quorate
     rules:
@@ -54,7 +59,10 @@ groups:
           runbook_url: docs/operating/failures.md#node-down
 
       - alert: QuorateNodeNotReady
-        expr: quorate_ready == 0 or quorate_partitions_recovering > 0
+        expr: >-
+          quorate_ready == 0
+          or quorate_partitions_recovering > 0
+          or max without (code, severity) (quorate_warning{code="node_inactive"}) == 1
         for: 5m
         labels:
           severity: warning
@@ -94,7 +102,10 @@ groups:
       - alert: QuorateDiskNearlyFull
         expr: >-
           quorate_disk_free_bytes >= 0
-          and quorate_disk_free_bytes < 2 * quorate_disk_reserve_bytes
+          and (
+            quorate_disk_free_bytes < 2 * quorate_disk_reserve_bytes
+            or max without (code, severity) (quorate_warning{code="disk_space_low"}) == 1
+          )
         for: 10m
         labels:
           severity: warning
@@ -106,25 +117,30 @@ groups:
           runbook_url: docs/operating/failures.md#low-disk-space
 
       - alert: QuorateDiskSlow
-        expr: rate(quorate_disk_backlog_rejections_total[2m]) > 0
+        expr: >-
+          rate(quorate_disk_backlog_rejections_total[2m]) > 0
+          or max without (code, severity) (quorate_warning{code="disk_slow"}) == 1
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: Slow disk on {{ $labels.instance }}
           description: >-
-            {{ $labels.instance }} is rejecting writes because its disk backlog is full.
+            The disk backlog of {{ $labels.instance }} is full or nearly full. At its limit, the
+            node rejects writes.
           runbook_url: docs/operating/failures.md#slow-disk
 
       - alert: QuorateDiskCorrupt
-        expr: increase(quorate_corrupt_records_found_total[1h]) > 0
+        expr: >-
+          increase(quorate_corrupt_records_found_total[1h]) > 0
+          or max without (code, severity) (quorate_warning{code="corrupt_records"}) == 1
         labels:
           severity: warning
         annotations:
           summary: Data corruption on {{ $labels.instance }}
           description: >-
-            {{ $labels.instance }} found corrupt records in the last hour and is repairing them from
-            other replicas.
+            {{ $labels.instance }} has corrupt records, or found some in the last hour. It repairs
+            them from other replicas.
           runbook_url: docs/operating/failures.md#corrupt-records
 
       - alert: QuorateGcBacklog
@@ -141,16 +157,49 @@ groups:
       - alert: QuorateHintsFull
         expr: >-
           sum by (peer) (quorate_hints_pending_bytes) > 0
-          and on () sum(increase(quorate_hints_rejected_total[5m])) > 0
+          and on () (
+            sum(increase(quorate_hints_rejected_total[5m])) > 0
+            or max(quorate_warning{code="hints_full"}) == 1
+          )
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: Hint storage for {{ $labels.peer }} is full
+          summary: Hint storage for {{ $labels.peer }} is full or nearly full
           description: >-
             Peers hold {{ $value | humanize1024 }}B of hints for {{ $labels.peer }} after a long
-            outage and are rejecting new hints. Writes get fewer acknowledgements and may fail.
+            outage. At the limit, writes get fewer acknowledgements and may fail.
           runbook_url: docs/operating/maintenance.md#hints
+
+      - alert: QuorateHintsPending
+        # The label `peer` is a node's name. A node has quorate_node_info only while it is up.
+        expr: >-
+          sum by (peer) (quorate_hints_pending) > 0
+          and on (peer) label_replace(quorate_node_info, "peer", "$1", "name", "(.*)")
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Hinted handoff to {{ $labels.peer }} is not finishing
+          description: >-
+            Peers hold {{ $value }} hints for {{ $labels.peer }}, although it has been up for an
+            hour. A hint may be the only copy of a write.
+          runbook_url: docs/operating/maintenance.md#hints
+
+      - alert: QuorateNodeCatchingUp
+        # Every restart causes this warning for a while, also on the peers of the restarted node.
+        expr: >-
+          max without (code, severity) (quorate_warning{code="node_catching_up"}) == 1
+          unless on () (up{job="quorate"} == 0 or quorate_uptime_seconds < 300)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} is still catching up
+          description: >-
+            {{ $labels.instance }} has been fetching missed writes for an hour. Do not stop other
+            nodes.
+          runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateRepairOverdue
         expr: quorate_exchange_age_max_seconds > 3600 unless on () up{job="quorate"} == 0
@@ -165,15 +214,68 @@ groups:
           runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateClockSkew
-        expr: increase(quorate_rejected_total{reason="clock_skew"}[10m]) > 0
+        # Compares each node's offset from the clock of Prometheus with the median offset. As in
+        # `quorate status`, the observer's clock is one more sample. If the samples split evenly,
+        # the median lies halfway between them, so the alert needs twice the skew.
+        expr: >-
+          abs(
+            quorate_clock_timestamp_seconds - timestamp(quorate_clock_timestamp_seconds)
+            - scalar(quantile(0.5,
+              quorate_clock_timestamp_seconds - timestamp(quorate_clock_timestamp_seconds)
+              or vector(0)
+            ))
+          ) > 5
+          or max without (code, severity) (quorate_warning{code="clock_fault"}) == 1
+          or max without (reason) (increase(quorate_rejected_total{reason="clock_skew"}[10m])) > 0
+        for: 2m
         labels:
           severity: warning
         annotations:
           summary: Clock skew on {{ $labels.instance }}
           description: >-
-            {{ $labels.instance }} is rejecting timestamped writes because its clock skew exceeds
-            30 minutes.
+            The clock of {{ $labels.instance }} is off by more than 5 seconds. From 30 minutes, the
+            node rejects timestamped writes.
           runbook_url: docs/operating/failures.md#clock-skew
+
+      - alert: QuorateSecretMismatch
+        # The nodes with the rarest secret disagree with the most peers.
+        expr: (quorate_secret_mismatch_peers > 0) == scalar(max(quorate_secret_mismatch_peers))
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Cluster secret mismatch on {{ $labels.instance }}
+          description: >-
+            The `secret` file of {{ $labels.instance }} differs from that of {{ $value }} peers, so
+            they reject each other's contexts. `quorate status` names the nodes to correct.
+          runbook_url: docs/reference/warnings.md#clocks-and-security
+
+      - alert: QuorateSettingsMismatch
+        # Settings differ during the rolling restart that changes them.
+        expr: >-
+          count by (setting) (count by (setting, value) (quorate_cluster_setting)) > 1
+          unless on () quorate_uptime_seconds < 300
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The setting {{ $labels.setting }} differs between nodes
+          description: >-
+            The nodes use {{ $value }} different values of {{ $labels.setting }}.
+            quorate_cluster_setting shows the value of each node.
+          runbook_url: docs/reference/warnings.md#nodes
+
+      - alert: QuorateLayoutOutdated
+        expr: quorate_layout_version < scalar(max(quorate_layout_version))
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Outdated layout on {{ $labels.instance }}
+          description: >-
+            {{ $labels.instance }} still uses layout {{ $value }}, so requests between it and other
+            nodes fail.
+          runbook_url: docs/reference/warnings.md#layout-changes-and-upgrades
 
       - alert: QuorateCertificateExpiring
         # A timer that renews certificates once a day needs up to a day.
@@ -202,23 +304,34 @@ groups:
 
       - alert: QuorateBackupFailing
         # No node could make a backup, or the latest one is old or partial. If you set
-        # backup_interval to more than 12 hours, raise the limit of one day.
+        # backup_interval to more than 12 hours, raise the limit of one day. Only the node that
+        # takes a backup knows that it is running, so all nodes must agree that it is overdue.
         expr: >-
           min(increase(quorate_backup_failures_total[15m])) > 0
           or time() - max(quorate_backup_last_timestamp_seconds > 0) > 86400
           or max(quorate_backup_missing_buckets) > 0
+          or min(quorate_warning{code="backup_overdue"}) == 1
+          or max(quorate_warning{code="backup_degraded"}) == 1
         for: 30m
         labels:
           severity: warning
         annotations:
           summary: Backups are failing or incomplete
           description: >-
-            Backups have failed on all nodes for 30 minutes, or the latest backup is partial or
-            started more than a day ago.
+            Backups have failed on all nodes for 30 minutes, or the latest backup is partial,
+            missing or overdue. `quorate status` shows the cause.
           runbook_url: docs/operating/backups.md#scheduled-backups
 
       - alert: QuorateHighReplicationLag
-        expr: max by (from_region, to_region) (quorate_region_replication_lag_seconds) > 60
+        # The warning does not name the saturated link, so take the node's link with the most lag.
+        expr: >-
+          max by (from_region, to_region) (
+            quorate_region_replication_lag_seconds > 60
+            or (
+              topk by (instance) (1, quorate_region_replication_lag_seconds)
+              and on (instance) quorate_warning{code="region_link_saturated"} == 1
+            )
+          )
         for: 10m
         labels:
           severity: warning
@@ -231,14 +344,44 @@ groups:
 
       - alert: QuoratePartitionTooLarge
         expr: >-
-          quorate_partition_max_bytes > 1024 * 1024 * 1024
-          and quorate_partition_max_bytes > 4 * quorate_partition_average_bytes
+          quorate_partition_max_bytes >= 2 ^ 30
+          and quorate_partition_max_bytes / quorate_partition_average_bytes >= 4
         for: 1h
         labels:
           severity: warning
         annotations:
           summary: Oversized partition on {{ $labels.instance }}
           description: >-
-            A partition on {{ $labels.instance }} has {{ $value | humanize1024 }}B, more than four
+            A partition on {{ $labels.instance }} has {{ $value | humanize1024 }}B, at least four
             times the average. This is usually caused by a very large key group.
           runbook_url: docs/operating/maintenance.md#large-groups
+
+      - alert: QuorateClusterWarning
+        # Many nodes report each of these warnings, so they share one alert.
+        expr: >-
+          max by (code, severity) (
+            quorate_warning{code=~"bucket_without_replicas|last_region_leaving|duplicate_node"}
+            or quorate_warning{code=~"under_replicated|shared_host"}
+          ) == 1
+        for: 5m
+        annotations:
+          summary: The cluster has the warning {{ $labels.code }}
+          description: Run `quorate status` for the details and the remedy.
+          runbook_url: docs/reference/warnings.md
+
+      - alert: QuorateNodeWarning
+        # All warnings that have no other alert, including those of later versions.
+        expr: >-
+          quorate_warning{
+            code!~"bucket_without_replicas|last_region_leaving|duplicate_node",
+            code!~"under_replicated|shared_host",
+            code!~"node_not_ready|node_inactive|node_recovering|node_unhealthy|node_catching_up",
+            code!~"disk_full|disk_space_low|disk_slow|corrupt_records|hints_full|large_partition",
+            code!~"clock_fault|certificate_expiring|ca_expiring|backup_overdue|backup_degraded",
+            code!~"region_link_saturated"
+          } == 1
+        for: 5m
+        annotations:
+          summary: Node {{ $labels.instance }} has the warning {{ $labels.code }}
+          description: Run `quorate status` for the details and the remedy.
+          runbook_url: docs/reference/warnings.md

@@ -121,3 +121,209 @@ tests:
         exp_samples:
           - labels: '{alertname="QuorateBackupFailing"}'
             value: 1
+
+  # node-1 is overloaded, and has a warning of a later version. node-2 is overloaded only briefly.
+  # Both report the same problems of the cluster. Everything ends after 20 minutes.
+  - interval: 1m
+    input_series:
+      - series: quorate_warning{instance="node-1", code="node_overloaded", severity="warning"}
+        values: 1x20 0x10
+      - series: quorate_warning{instance="node-1", code="new", severity="critical"}
+        values: 1x20 0x10
+      - series: quorate_warning{instance="node-2", code="node_overloaded", severity="warning"}
+        values: 0x8 1x3 0x20
+      - series: quorate_warning{instance="node-1", code="under_replicated", severity="warning"}
+        values: 1x20 0x10
+      - series: quorate_warning{instance="node-2", code="under_replicated", severity="warning"}
+        values: 1x20 0x10
+      - series: quorate_warning{instance="node-1", code="shared_host", severity="warning"}
+        values: 1x20 0x10
+      - series: quorate_warning{instance="node-2", code="shared_host", severity="warning"}
+        values: 1x20 0x10
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - labels: >-
+              {alertname="QuorateNodeWarning", code="node_overloaded", instance="node-1",
+              severity="warning"}
+            value: 1
+          - labels: >-
+              {alertname="QuorateNodeWarning", code="new", instance="node-1", severity="critical"}
+            value: 1
+          - labels: >-
+              {alertname="QuorateClusterWarning", code="under_replicated", severity="warning"}
+            value: 1
+          - labels: '{alertname="QuorateClusterWarning", code="shared_host", severity="warning"}'
+            value: 1
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+
+  # Warnings raise their dedicated alerts, and no others. The disk of node-2 also rejects writes.
+  - interval: 1m
+    input_series:
+      - series: quorate_warning{instance="node-1", code="node_inactive", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="disk_space_low", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="disk_slow", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="corrupt_records", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="hints_full", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="backup_degraded", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="region_link_saturated", severity="warning"}
+        values: 1x40
+      - series: quorate_warning{instance="node-1", code="clock_fault", severity="critical"}
+        values: 1x40
+      - series: quorate_warning{instance="node-2", code="disk_slow", severity="warning"}
+        values: 1x40
+      - series: quorate_disk_backlog_rejections_total{instance="node-2"}
+        values: 0+3x40
+      - series: quorate_disk_free_bytes{instance="node-1"}
+        values: 1000x40
+      - series: quorate_disk_reserve_bytes{instance="node-1"}
+        values: 10x40
+      - series: quorate_hints_pending_bytes{instance="node-1", peer="node-3"}
+        values: 1000x40
+      - series: quorate_region_replication_lag_seconds{instance="node-1", to_region="us"}
+        values: 9x40
+      - series: quorate_region_replication_lag_seconds{instance="node-1", to_region="ap"}
+        values: 1x40
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - labels: '{alertname="QuorateNodeNotReady", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateDiskNearlyFull", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateDiskSlow", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateDiskSlow", instance="node-2", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateDiskCorrupt", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateClockSkew", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateHintsFull", peer="node-3", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateBackupFailing", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateHighReplicationLag", to_region="us", severity="warning"}'
+            value: 1
+
+  # node-2 takes a long backup, which node-1 considers overdue. After 40 minutes, both do.
+  - interval: 1m
+    input_series:
+      - series: quorate_warning{instance="node-1", code="backup_overdue", severity="warning"}
+        values: 1x80
+      - series: quorate_warning{instance="node-2", code="backup_overdue", severity="warning"}
+        values: 0x40 1x40
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: []
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - labels: '{alertname="QuorateBackupFailing", severity="warning"}'
+            value: 1
+
+  # The nodes are 100 seconds ahead of Prometheus. node-1 is another 6 seconds ahead, and node-2
+  # another 5. node-6 runs version 0.2, and rejects writes because of its clock.
+  - interval: 1m
+    input_series:
+      - series: quorate_clock_timestamp_seconds{instance="node-1"}
+        values: 106+60x10
+      - series: quorate_clock_timestamp_seconds{instance="node-2"}
+        values: 105+60x10
+      - series: quorate_clock_timestamp_seconds{instance="node-3"}
+        values: 100+60x10
+      - series: quorate_clock_timestamp_seconds{instance="node-4"}
+        values: 100+60x10
+      - series: quorate_clock_timestamp_seconds{instance="node-5"}
+        values: 100+60x10
+      - series: quorate_rejected_total{instance="node-6", reason="clock_skew"}
+        values: 0+3x10
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - labels: '{alertname="QuorateClockSkew", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateClockSkew", instance="node-6", severity="warning"}'
+            value: 1
+
+  # Of two nodes, node-1 is 6 seconds behind. The clock of Prometheus breaks the tie.
+  - interval: 1m
+    input_series:
+      - series: quorate_clock_timestamp_seconds{instance="node-1"}
+        values: -6+60x10
+      - series: quorate_clock_timestamp_seconds{instance="node-2"}
+        values: 0+60x10
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - labels: '{alertname="QuorateClockSkew", instance="node-1", severity="warning"}'
+            value: 1
+
+  # node-1 has another secret and an old layout for 20 minutes.
+  - interval: 1m
+    input_series:
+      - series: quorate_secret_mismatch_peers{instance="node-1"}
+        values: 2x20 0x10
+      - series: quorate_secret_mismatch_peers{instance="node-2"}
+        values: 1x20 0x10
+      - series: quorate_layout_version{instance="node-1"}
+        values: 1x20 2x10
+      - series: quorate_layout_version{instance="node-2"}
+        values: 2x30
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - labels: '{alertname="QuorateSecretMismatch", instance="node-1", severity="critical"}'
+            value: 1
+          - labels: '{alertname="QuorateLayoutOutdated", instance="node-1", severity="warning"}'
+            value: 1
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+
+  # A rolling restart changes a setting, and takes 90 minutes. It omits node-2, which never finishes
+  # catching up. Hints remain for node-2, and for node-3, which is not up.
+  - interval: 1m
+    input_series:
+      - series: quorate_uptime_seconds{instance="node-1"}
+        values: 60x90 120+60x80
+      - series: quorate_cluster_setting{instance="node-1", setting="max_siblings", value="32"}
+        values: 1x170
+      - series: quorate_cluster_setting{instance="node-2", setting="max_siblings", value="64"}
+        values: 1x170
+      - series: quorate_warning{instance="node-2", code="node_catching_up", severity="warning"}
+        values: 1x170
+      - series: quorate_node_info{instance="node-2", name="node-2"}
+        values: 1x170
+      - series: quorate_hints_pending{instance="node-1", peer="node-2"}
+        values: 0x90 7x80
+      - series: quorate_hints_pending{instance="node-1", peer="node-3"}
+        values: 7x170
+    promql_expr_test:
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 90m
+        exp_samples: []
+      - expr: count without (alertstate) (ALERTS{alertstate="firing"})
+        eval_time: 170m
+        exp_samples:
+          - labels: >-
+              {alertname="QuorateSettingsMismatch", setting="max_siblings", severity="warning"}
+            value: 1
+          - labels: '{alertname="QuorateNodeCatchingUp", instance="node-2", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateHintsPending", peer="node-2", severity="warning"}'
+            value: 1

@@ -17,6 +17,7 @@ use quorate_protocol::{
     CLOCK_SKEW_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, LifecycleState,
     NonMember, RegionLink, format_seconds,
 };
+use quorate_ring::Layout;
 
 use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
@@ -51,8 +52,29 @@ const LAYOUT_S_MAX: u64 = 10;
 /// Verification usually takes less than a second.
 const UNVERIFIED_S_MAX: u64 = 10;
 
-/// Runs all health checks, except those of regions and availability.
-pub(crate) fn warnings(
+/// Runs all health checks that need no layout history. `quorate status` passes all nodes, and a
+/// node that [checks itself](crate::LocalChecks) passes only its own status.
+pub(crate) fn run_checks(
+    nodes: &[NodeOverview],
+    regions: &[RegionOverview],
+    links: &[RegionLink],
+    status: &ClusterStatus,
+    layout: &Layout,
+    now_s: u64,
+) -> Vec<Warning> {
+    let local_region = layout
+        .node_by_name(&status.node)
+        .map_or("", |spec| spec.region.as_str());
+    let mut all = regions::warnings(regions, links, &status.node, local_region);
+    all.extend(warnings(nodes, regions, links, status, now_s));
+    let redundancy = redundancy::warnings(status, layout);
+    let machines = MachineMap::from_specs(layout.nodes());
+    all.extend(Warning::group_by_machine(&redundancy, &machines));
+    all
+}
+
+/// Runs all health checks, except those of regions, redundancy and availability.
+fn warnings(
     nodes: &[NodeOverview],
     regions: &[RegionOverview],
     links: &[RegionLink],

@@ -35,10 +35,11 @@ macro_rules! warning_codes {
         }
 
         impl WarningCode {
-            #[cfg(test)]
-            const ALL: &[WarningCode] = &[$(WarningCode::$code),*];
+            pub(crate) const ALL: &[WarningCode] = &[$(WarningCode::$code),*];
 
-            pub(super) fn severity(self) -> Severity {
+            /// Returns the severity of all warnings with this code.
+            #[must_use]
+            pub fn severity(self) -> Severity {
                 match self {
                     $(WarningCode::$code => Severity::$severity,)*
                 }

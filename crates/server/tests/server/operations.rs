@@ -361,7 +361,7 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
             "{name} of kind {kind} has no help: {help:?}"
         );
     }
-    // These are all labels. None of them contains user-defined values.
+    // These are all labels. None of them contains values that clients choose.
     let labels: BTreeSet<&str> = exported
         .samples
         .keys()
@@ -374,6 +374,7 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
         labels,
         BTreeSet::from([
             "class",
+            "code",
             "command",
             "from_region",
             "kind",
@@ -382,8 +383,11 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
             "outcome",
             "peer",
             "reason",
+            "setting",
+            "severity",
             "state",
-            "to_region"
+            "to_region",
+            "value"
         ])
     );
 

@@ -23,6 +23,7 @@ mod redis;
 mod regions;
 mod table;
 mod traffic;
+mod warnings;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -62,6 +63,7 @@ pub(crate) struct Metrics {
     pub(crate) backups: node::Backups,
     pub(crate) partitions: node::Partitions,
     pub(crate) health: node::Health,
+    pub(crate) warnings: warnings::Warnings,
     pub(crate) notify: notify::Notifications,
     pub(crate) notify_rejections: notify::Rejections,
     /// The request counters by operation and outcome, looked up in advance so that counting needs
@@ -114,6 +116,7 @@ impl Metrics {
             backups: node::Backups::register(&mut registry),
             partitions: node::Partitions::register(&mut registry),
             health: node::Health::register(&mut registry),
+            warnings: warnings::Warnings::new(&mut registry),
             notify: notify::Notifications::register(&mut registry),
             notify_rejections: notify::Rejections::register(&mut registry),
             hints_of: Mutex::default(),

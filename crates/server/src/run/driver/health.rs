@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
-use quorate_protocol::{Symptom, TrafficStats};
+use quorate_protocol::{NodeStatus, Symptom, TrafficStats};
 use quorate_rocks::is_transient;
 use quorate_storage::Stats;
 
 use super::Driver;
 use super::recovery::RecoveryLog;
 use crate::host::colocated_nodes::ColocatedNodes;
-use crate::observe::metrics::NodeSample;
+use crate::observe::metrics::{NodeSample, SetMetric};
 use crate::run::event::HostSample;
 
 /// Faults are not logged until the node has been up for this long, because it has not heard from
@@ -162,11 +162,6 @@ impl Driver {
         let failed_colocated_nodes = colocated_nodes
             .map(ColocatedNodes::failures)
             .unwrap_or_default();
-        let status = self.node.maintenance_status();
-        let with_tombstones = self.node.vnodes_with_tombstones();
-        self.metrics.maintenance.update(&status, with_tombstones);
-        let pending = self.node.pending_hints();
-        self.metrics.update_hints(&pending);
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
         let serves_redis = self.config.frontends.redis_listen.is_some();
@@ -200,7 +195,17 @@ impl Driver {
         // which the wall clock was read.
         let input = Input::HostStats(Box::new(host));
         self.node.handle(now, input, &mut self.outputs);
-        self.metrics.update_regions(&self.node.region_links());
+        let status = self.node.in_memory_status();
+        let with_tombstones = self.node.vnodes_with_tombstones();
+        self.metrics
+            .maintenance
+            .update(&status.maintenance, with_tombstones);
+        self.metrics.update_hints(&status.hints);
+        self.metrics.update_regions(&status.regions);
+        self.health
+            .recovery
+            .log(&self.config.name, uptime, &status.maintenance);
+        self.export_warnings(status);
         let symptom = self.node.symptom();
         if symptom.is_some() {
             self.update_readiness();
@@ -210,7 +215,6 @@ impl Driver {
         self.health.log_full_disk(node, sample);
         self.health.log_slow_disk(node, stats.sync_time);
         self.health.log_symptom(node, symptom);
-        self.health.recovery.log(node, uptime, &status);
         self.health.log_faults(node, uptime, &faults);
         self.check_lifecycle(uptime);
         let marker = &mut self.config.marker;
@@ -221,6 +225,23 @@ impl Driver {
             let node = &self.config.name;
             tracing::warn!(node, %error, "failed to delete data loss marker file");
         }
+    }
+
+    /// Runs the health checks of `quorate status` on this node's status, and updates the metrics.
+    fn export_warnings(&mut self, status: NodeStatus) {
+        let metrics = &self.metrics.warnings;
+        metrics.update_settings(&status.cluster_settings);
+        let mismatches = self.node.secret_mismatch_count();
+        metrics.secret_mismatch_peers.report(mismatches);
+        let duplicates = self.duplicate_processes().collect();
+        let active = self.local_checks.run(
+            status,
+            duplicates,
+            self.node.layouts(),
+            self.node.named_keyspaces(),
+            || self.node.layout_history(),
+        );
+        metrics.update_warnings(&active);
     }
 
     fn report_health(&self, host: &HostStats, storage: &Stats) {

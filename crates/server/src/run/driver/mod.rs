@@ -26,6 +26,7 @@ use quorate_node::{
 };
 use quorate_notify::BacklogTable;
 use quorate_protocol::Message;
+use quorate_report::LocalChecks;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
 use quorate_transport::{Endpoint, Timers};
@@ -234,6 +235,7 @@ pub(crate) struct Driver {
     metrics: Arc<Metrics>,
     slow_log: SlowLog,
     health: HealthLog,
+    local_checks: LocalChecks,
     lifecycle: LifecycleLog,
     revocation: RevocationState,
     decommission: DecommissionState,
@@ -292,6 +294,7 @@ impl Driver {
             metrics,
             slow_log: SlowLog::default(),
             health: HealthLog::default(),
+            local_checks: LocalChecks::default(),
             lifecycle: LifecycleLog::default(),
             revocation: RevocationState::default(),
             decommission: DecommissionState::Enrolled,

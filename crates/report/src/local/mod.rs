@@ -1,0 +1,146 @@
+//! The health checks that a node runs on itself, to export their warnings as metrics.
+//!
+//! The node runs the checks of `quorate status` on a cluster status that contains only its own
+//! report. A new warning is therefore exported unless [`is_local`] excludes it.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{
+    ClusterStatus, LayoutHistoryEntry, LiveLayouts, NamedKeyspace, NodeLayoutStatus, NodeStatus,
+    NonMember,
+};
+use quorate_ring::NodeId;
+
+use crate::health::{self, redundancy};
+use crate::nodes::NodeOverview;
+use crate::regions;
+use crate::warning::{Severity, Warning, WarningCode};
+
+/// Derives warnings from what one node knows, without contacting other nodes.
+#[derive(Debug, Default)]
+pub struct LocalChecks {
+    /// The warnings that depend on the layout history. They are cached, because the history is
+    /// large and on disk.
+    history_warnings: Vec<Warning>,
+    /// The layout version and the keyspaces for which `history_warnings` is valid.
+    history_checked_for: Option<(u64, Vec<NamedKeyspace>)>,
+}
+
+impl LocalChecks {
+    /// Returns all codes that [`LocalChecks::run`] can report.
+    pub fn codes() -> impl Iterator<Item = WarningCode> {
+        WarningCode::ALL
+            .iter()
+            .copied()
+            .filter(|code| is_local(*code))
+    }
+
+    /// Returns the codes of a node's current warnings. A node that is in no live layout has none.
+    ///
+    /// `duplicates` lists the duplicate processes that the node has rejected. `read_history` is
+    /// called at most once per change of the layout or the keyspaces. The remaining work is linear
+    /// in the number of nodes, and independent of the number of partitions.
+    pub fn run(
+        &mut self,
+        own: NodeStatus,
+        duplicates: Vec<NonMember>,
+        live: &LiveLayouts,
+        keyspaces: Vec<NamedKeyspace>,
+        read_history: impl FnOnce() -> Option<Vec<LayoutHistoryEntry>>,
+    ) -> BTreeSet<WarningCode> {
+        let Some(spec) = live.node(NodeId(own.id)) else {
+            return BTreeSet::new();
+        };
+        let layout = live.newest();
+        let inputs = (layout.version(), keyspaces);
+        if self.history_checked_for.as_ref() != Some(&inputs) {
+            self.history_warnings.clear();
+            if redundancy::may_have_reduced_replicas(layout) {
+                self.history_warnings = redundancy::reduced_replica_warnings(&NodeLayoutStatus {
+                    node: own.name.clone(),
+                    live: live.clone(),
+                    history: read_history().unwrap_or_default(),
+                    keyspaces: inputs.1.clone(),
+                });
+            }
+            self.history_checked_for = Some(inputs);
+        }
+
+        let nodes = [NodeOverview::new(spec, Some(&own))];
+        let status = ClusterStatus {
+            node: own.name.clone(),
+            nodes: vec![own],
+            non_members: duplicates,
+            ..ClusterStatus::default()
+        };
+        let links = regions::links(&status);
+        let regions = regions::overview(&nodes, &links, &spec.region);
+        health::run_checks(&nodes, &regions, &links, &status, layout, 0)
+            .iter()
+            .chain(&self.history_warnings)
+            .map(|warning| warning.code)
+            .filter(|code| is_local(*code))
+            .collect()
+    }
+}
+
+/// Whether one node can decide if this warning applies. Notices are never exported.
+fn is_local(code: WarningCode) -> bool {
+    use WarningCode as Code;
+
+    let needs_other_nodes = matches!(
+        code,
+        Code::QuorumUnavailable
+            | Code::LayoutQuorumUnavailable
+            | Code::HintsPending
+            | Code::NodeDown
+            | Code::MachineDown
+            | Code::NodeFailed
+            | Code::SettingsMismatch
+            | Code::NodePartitioned
+            | Code::PeerUnreachable
+            | Code::RegionUnreachable
+            | Code::RegionLinkDown
+            | Code::ClockSkew
+            | Code::RegionClockConflict
+            | Code::SecretMismatch
+            | Code::BackupFailing
+            | Code::LayoutChangeBlocked
+            | Code::LayoutOutdated
+    );
+    let is_about_a_command = matches!(
+        code,
+        Code::AvailabilityUnknown
+            | Code::ClientCertificateExpiring
+            | Code::CleanupPending
+            | Code::RepairPending
+            | Code::BootstrapPaused
+            | Code::JoiningNodeUnreachable
+            | Code::LoopbackAddress
+            | Code::DeadNodeReachable
+            | Code::InsufficientDiskSpace
+            | Code::TooFewPartitions
+            | Code::TooFewMachines
+            | Code::FewerReplicas
+            | Code::TooFewZones
+            | Code::RegionUnused
+            | Code::RegionRemoved
+            | Code::ReplicationRegionAdded
+            | Code::ReplicationRegionRemoved
+            | Code::ReplicationReverted
+            | Code::SingleReplica
+            | Code::RegionRequired
+            | Code::QuorumExceedsReplicas
+            | Code::QuorumOverlapLost
+            | Code::StaleLocalReads
+            | Code::RegionalAtomicity
+            | Code::BucketDataLoss
+            | Code::PartitionDataLoss
+            | Code::PossibleWriteLoss
+            | Code::ForcedLayoutChange
+    );
+    code.severity() > Severity::Info && !needs_other_nodes && !is_about_a_command
+}
+
+#[cfg(test)]
+mod tests;
