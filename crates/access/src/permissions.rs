@@ -70,7 +70,7 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
             ])];
         }
         Request::Revoke(_) => return vec![RequiredPermission::cluster_wide(&[Role::Operator])],
-        Request::Status | Request::Layouts => {
+        Request::Status | Request::Layouts | Request::Top(_) => {
             return vec![RequiredPermission::cluster_wide(&[Role::Metrics])];
         }
         Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) => {

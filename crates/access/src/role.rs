@@ -15,7 +15,7 @@ pub enum Role {
     Write,
     /// List, create, change and drop buckets.
     Buckets,
-    /// Read the metrics, the status of the nodes, and the list of credentials.
+    /// Read the metrics, the status of the nodes, request samples, and the list of credentials.
     Metrics,
     /// Everything that `metrics` allows, and change the cluster: its layout, repairs, credentials.
     /// Also list the buckets, unless the credential is limited to some buckets.

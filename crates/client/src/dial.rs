@@ -34,6 +34,7 @@ impl NodeDescription {
             node,
             not_ready,
             layout,
+            ..
         } = description;
         match serde_json::from_slice(&layout) {
             Ok(layout) => Ok(NodeDescription {

@@ -56,6 +56,7 @@ impl InProcessTransport for SingleReachableNode {
                 node: format!("node-{}", node.0),
                 not_ready: None,
                 layout: serde_json::to_vec(&self.layout()).unwrap().into(),
+                can_sample: None,
             }),
             _ => KeyResponse::Absent.into(),
         });

@@ -76,6 +76,7 @@ impl InProcessTransport for MockCluster {
                 node: format!("node-{}", node.0),
                 not_ready: None,
                 layout: serde_json::to_vec(&self.layout()).unwrap().into(),
+                can_sample: None,
             }),
         };
         // The client drops the receiver if another node has responded to the read first.

@@ -47,6 +47,7 @@ mod request;
 mod response;
 mod retry;
 mod revocations;
+mod top;
 mod trace;
 mod value;
 mod write;
@@ -144,6 +145,10 @@ pub use response::{
     SessionResponse,
 };
 pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
+pub use top::{
+    RequestCounts, TOP_DURATION_MAX, TOP_ENTRIES_MAX, TopBucket, TopCredential, TopKey, TopRequest,
+    TopSample,
+};
 pub use trace::Trace;
 pub use value::{LiveValue, Value};
 pub use write::{

@@ -65,7 +65,8 @@ pub struct Header {
     pub is_admin: bool,
     /// The credentials that authenticated the request: first the end user's, then the gateway's, if
     /// any. Each hop appends the credential that it verified, and the limits of every credential
-    /// apply. Empty for gets and listings, and if authentication is disabled.
+    /// apply. Empty if authentication is disabled. Gets and listings have only the name of the end
+    /// user, and only from a standalone gateway.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub principals: Vec<Principal>,
     /// For [`Request::Buckets`]: whether the node first merges the bucket tables of its peers, and
@@ -411,6 +412,7 @@ messages! {
     32 (id, header, notify) => Message::Request(id, header, Request::Notify(notify));
     33 (id, header) => Message::Request(id, header, Request::Revocations);
     34 (id, header, revoked) => Message::Request(id, header, Request::Revoke(revoked));
+    35 (id, header, top) => Message::Request(id, header, Request::Top(top));
 
     // Kinds 13 and 14 are certificate messages: see the `kind` module.
     15 (id, response) => Message::Response(id, response);

@@ -14,6 +14,7 @@ use crate::notify::NotifyRequest;
 use crate::options::Options;
 use crate::repair::RepairRequest;
 use crate::revocations::Revocations;
+use crate::top::TopRequest;
 use crate::write::Write;
 
 /// The maximum length of a bucket name, in bytes.
@@ -72,6 +73,9 @@ pub enum Request {
     Revocations,
     /// Add these revocations, and return those that were new. Handled by the I/O driver.
     Revoke(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
+    /// Sample the requests of this node's clients. Handled by the I/O driver. Sent only to nodes
+    /// that report [`can_sample`](crate::DescribeResponse::can_sample).
+    Top(TopRequest),
 }
 
 /// Reads a key.
@@ -152,6 +156,7 @@ impl Request {
             Request::Notify(_) => "notify",
             Request::Revocations => "revocations",
             Request::Revoke(_) => "revoke",
+            Request::Top(_) => "top",
         }
     }
 
@@ -168,6 +173,7 @@ impl Request {
             | Request::SetThrottle(_)
             | Request::Revocations
             | Request::Revoke(_)
+            | Request::Top(_)
             | Request::List(_)
             | Request::Buckets
             | Request::Status

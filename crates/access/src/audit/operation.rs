@@ -36,6 +36,7 @@ pub(super) fn is_administrative(request: &Request) -> bool {
         | Request::Buckets
         | Request::Status
         | Request::Revocations
+        | Request::Top(_)
         | Request::Layouts => false,
     }
 }

@@ -14,7 +14,7 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response as HttpResponse};
 use quorate_access::audit::bounded;
-use quorate_protocol::Rejection;
+use quorate_protocol::{Action, Get, KeyWrite, Options, Rejection, Request, Write};
 use tracing::Instrument as _;
 
 use super::authentication::{is_admin_path, is_public_path};
@@ -22,6 +22,7 @@ use super::connection_memory::ConnectionMemory;
 use super::gateway::{Gateway, QuotaChargedMarker, discard_body};
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
+use super::request::key_path::Target;
 use super::request::request_id::{self, REQUEST_ID};
 use super::response::compression;
 use super::response::date::date_header;
@@ -269,8 +270,13 @@ async fn admit_request<'a>(
         route,
         Route::Key(..) | Route::Lock(..) | Route::List(_) | Route::Batch
     ) {
-        let admitted = gateway.backend.begin_or_shed().await;
-        in_flight = Some(admitted.ok_or(Rejection::Overloaded)?);
+        in_flight = gateway.backend.begin_or_shed().await;
+        if in_flight.is_none() {
+            gateway
+                .backend
+                .sample_shed_request(|| stand_in_request(&route, parts));
+            return Err(Rejection::Overloaded.into());
+        }
     }
     if let Some(inputs) = route.inputs() {
         inputs
@@ -278,4 +284,17 @@ async fn admit_request<'a>(
             .await?;
     }
     Ok((route, in_flight))
+}
+
+/// Returns a read or a write of the route's key, which represents a shed request in samples.
+fn stand_in_request(route: &Route<'_>, parts: &Parts) -> Option<Request> {
+    let (Route::Key(_, path) | Route::Lock(_, path)) = route else {
+        return None;
+    };
+    let Target { bucket, key } = path.decode().ok()?;
+    Some(if parts.method.is_safe() {
+        Request::Get(Get::new(bucket, key, Options::default()))
+    } else {
+        Request::Write(Write::one(KeyWrite::new(bucket, key, Action::Delete)))
+    })
 }

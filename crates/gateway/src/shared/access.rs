@@ -151,10 +151,14 @@ impl RestrictedBackend {
         self.backend.ready()
     }
 
+    fn credential_name(&self) -> Option<&str> {
+        self.sender.as_ref().map(|sender| &*sender.name)
+    }
+
     /// The sender, for the audit log.
     pub(crate) fn actor(&self) -> Actor<'_> {
         Actor {
-            credential: self.sender.as_ref().map(|sender| &*sender.name),
+            credential: self.credential_name(),
             address: self.client.map(ClientAddress::address),
             protocol: self.protocol,
         }
@@ -215,6 +219,8 @@ impl RestrictedBackend {
         if let Err(rejection) = self.authorize(&mut header, &request) {
             return Response::Rejected(rejection);
         }
+        self.backend
+            .attribute(self.credential_name(), &mut header, &request);
         // Exempt status requests from the request limit, so that an overloaded node still responds
         // to them.
         let is_status = matches!(
@@ -271,6 +277,19 @@ impl RestrictedBackend {
         }
         self.backend.count_shed();
         None
+    }
+
+    /// Adds a request that [`Self::begin_or_shed`] has shed to the backend's samples, if the token
+    /// allows it. `parse` is called only while the backend is sampling.
+    pub(crate) fn sample_shed_request(&self, parse: impl FnOnce() -> Option<Request>) {
+        if self.backend.is_sampling()
+            && let Some(request) = parse()
+            && self.allows(&request)
+        {
+            let credential = self.credential_name();
+            self.backend
+                .attribute(credential, &mut Header::default(), &request);
+        }
     }
 
     /// Starts the fault injection experiment in `wanted`. If `wanted` is `None`, returns the

@@ -55,6 +55,16 @@ pub trait Backend: Send + Sync + 'static {
     /// Records in the metrics that the gateway shed a request before it reached the backend.
     fn count_shed(&self) {}
 
+    /// Attributes an authorized request to its client's credential, for `quorate top`. Called once
+    /// per request, even if the gateway then sheds it.
+    fn attribute(&self, _credential: Option<&str>, _header: &mut Header, _request: &Request) {}
+
+    /// Whether the backend is sampling requests. If not, a request that is shed before it was
+    /// parsed need not be [attributed](Backend::attribute).
+    fn is_sampling(&self) -> bool {
+        false
+    }
+
     /// The milliseconds that the backend's node adds to the system clock, because its peers
     /// contradict that clock.
     fn clock_correction_ms(&self) -> i64 {

@@ -17,6 +17,7 @@ async fn the_layout_is_returned_unchanged() {
         node: "node-1".into(),
         not_ready: None,
         layout: LAYOUT.into(),
+        can_sample: None,
     }));
     let reply = http.get("/v1/cluster/layout").await;
     assert_eq!(reply.status, 200);

@@ -1,7 +1,7 @@
 //! The gateway sheds the reads and writes of a flow whose queue in the backend is full.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use quorate_access::{AuthError, Credential};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
@@ -16,6 +16,7 @@ const KEY: &str = "/v1/buckets/b/keys/k";
 struct OverloadedStore {
     store: Store,
     shed: AtomicUsize,
+    sampled: Mutex<Vec<Request>>,
 }
 
 impl Backend for OverloadedStore {
@@ -29,6 +30,14 @@ impl Backend for OverloadedStore {
 
     fn count_shed(&self) {
         self.shed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn attribute(&self, _credential: Option<&str>, _header: &mut Header, request: &Request) {
+        self.sampled.lock().unwrap().push(request.clone());
+    }
+
+    fn is_sampling(&self) -> bool {
+        true
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -72,6 +81,18 @@ async fn reads_and_writes_are_shed_without_a_call_of_the_backend() {
     }
     assert!(http.store.calls().is_empty());
     assert_eq!(backend.shed.load(Ordering::Relaxed), requests.len());
+}
+
+#[tokio::test]
+async fn shed_requests_are_sampled() {
+    let (http, backend) = overloaded();
+    for method in ["GET", "PUT"] {
+        let reply = http.send_request(method, KEY, &[], "").await;
+        reply.problem(503, "overloaded");
+    }
+    let sampled = backend.sampled.lock().unwrap();
+    let seen: Vec<_> = sampled.iter().map(|r| (r.target(), r.is_write())).collect();
+    assert_eq!(seen, [(Some(("b", "k")), false), (Some(("b", "k")), true)]);
 }
 
 #[tokio::test]

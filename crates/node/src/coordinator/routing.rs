@@ -153,6 +153,7 @@ impl Coordinator {
             | Request::SetThrottle(_)
             | Request::Revocations
             | Request::Revoke(_)
+            | Request::Top(_)
             | Request::Notify(_)
             | Request::Status
             | Request::Apply(_) => {

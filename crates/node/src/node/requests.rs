@@ -24,6 +24,7 @@ impl Node {
                     node: me.map(|node| node.name.clone()).unwrap_or_default(),
                     not_ready: self.ready().err(),
                     layout: self.coordinator.layout_json(&self.cx),
+                    can_sample: None,
                 };
                 self.cx.respond(reply_to, Response::Described(description));
                 Ok(())
@@ -45,6 +46,10 @@ impl Node {
             }
             Request::Revocations | Request::Revoke(_) => {
                 let reason = "revocations are not supported by this node";
+                Err(Rejection::InvalidArgument(reason.to_owned()))
+            }
+            Request::Top(_) => {
+                let reason = "sampling is not supported by this node";
                 Err(Rejection::InvalidArgument(reason.to_owned()))
             }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),

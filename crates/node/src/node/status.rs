@@ -457,6 +457,18 @@ impl Node {
         self.cx.layouts.read_layout()
     }
 
+    /// Returns the names of a key's primaries in all live layouts.
+    #[must_use]
+    pub fn primary_names(&self, bucket: &str, key: &str) -> Vec<String> {
+        let target = self.cx.target(bucket, key);
+        let primaries = target.policy.placement.primaries(target.vnode.partition);
+        primaries
+            .iter()
+            .filter_map(|replica| self.cx.layouts.node(replica.node))
+            .map(|node| node.name.clone())
+            .collect()
+    }
+
     /// Returns a bucket's generation, which each drop increments.
     #[must_use]
     pub fn generation_of(&self, bucket: &str) -> u32 {

@@ -21,6 +21,7 @@ use crate::quorum_timeout::{DISK_FULL_HINT, QuorumFailureCause, QuorumTimeout, o
 use crate::regions::{RegionReplicas, RegionsDisplay};
 use crate::repair::RepairSummary;
 use crate::revocations::Revocations;
+use crate::top::TopSample;
 
 pub use envelope::RejectionEnvelope;
 
@@ -124,6 +125,8 @@ pub enum Response {
         /// have acknowledged a bucket that is not listed.
         may_lack_buckets: bool,
     },
+    /// The result of [`Request::Top`](crate::Request::Top).
+    Top(Box<TopSample>),
 }
 
 /// A response inside another response. It is encoded separately, so that messages do not nest. A
@@ -310,6 +313,7 @@ impl Response {
             Response::Appended(_) => "Appended",
             Response::Lock(_) => "Lock",
             Response::Revocations(_) => "Revocations",
+            Response::Top(_) => "Top",
             Response::Rejected(_) => "Rejected",
             Response::QuorumTimeout(_) => "QuorumTimeout",
         }
@@ -327,6 +331,9 @@ pub struct DescribeResponse {
     /// The layout as JSON.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub layout: Bytes,
+    /// Whether the node understands [`Request::Top`](crate::Request::Top). The I/O driver sets this
+    /// field. `None` from version 0.2.
+    pub can_sample: Option<bool>,
 }
 
 /// Why a node rejected a request. The request was not applied.

@@ -187,12 +187,12 @@ macro_rules! variants {
 variants! {
     Message: Request Response Replica Reply Abandon;
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify
-        Revocations Revoke;
+        Revocations Revoke Top;
     Action: Put Delete Change Expire Lock;
     BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
     Response: Keys Described QuorumTimeout Rejected Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations
-        MergedBuckets;
+        MergedBuckets Top;
     KeyResponse: Written Found Absent Replies;
     Rejection: Malformed BadContext TooLarge InvalidArgument TooManySiblings Unavailable Overloaded
         Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge Unknown

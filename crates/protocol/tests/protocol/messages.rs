@@ -77,9 +77,9 @@ fn every_truncation_of_a_message_is_rejected() {
     }
 }
 
-const KINDS: [u8; 28] = [
+const KINDS: [u8; 29] = [
     1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 31, 32,
-    33, 34,
+    33, 34, 35,
 ];
 
 #[test]

@@ -1,6 +1,7 @@
-//! Observability: metrics, traces, the log queue, and the slow log.
+//! Observability: metrics, traces, request samples, the log queue, and the slow log.
 
 pub(crate) mod log_queue;
 pub(crate) mod metrics;
 pub(crate) mod slow;
 pub(crate) mod telemetry;
+pub(crate) mod top;

@@ -187,6 +187,11 @@ impl CredentialCache {
             .is_ok()
     }
 
+    /// Checks that the named client certificate has the role `metrics`.
+    pub(crate) fn check_metrics(&self, name: &str) -> Result<(), Rejection> {
+        self.check_certificate(name, Credential::check_metrics)
+    }
+
     /// Checks whether the client whose certificate has this name and generation may send a request.
     /// See [`Credential::authorize`].
     pub(crate) fn authorize_enrolled(

@@ -14,6 +14,7 @@ use super::event::{Event, EventSender, FrontendRequest};
 use super::saturated_flows::SaturatedFlows;
 use crate::host::experiments::FaultInjectionClient;
 use crate::observe::metrics::Metrics;
+use crate::observe::top::Sampler;
 
 /// Whether the node can serve, as last determined by the driver. Shared with the gateway's tasks.
 #[derive(Clone, Debug)]
@@ -46,6 +47,7 @@ pub(crate) struct LocalNode {
     /// See [`Backend::clock_correction_ms`]. The driver updates it.
     pub(crate) clock_correction_ms: Arc<AtomicI64>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) sampler: Sampler,
     pub(crate) access: CredentialCache,
     /// Sends experiments to the [`DevCluster`](crate::DevCluster). `None` in all other clusters.
     pub(crate) experiments: Option<FaultInjectionClient>,
@@ -104,6 +106,16 @@ impl Backend for LocalNode {
 
     fn count_shed(&self) {
         self.metrics.record_early_shed();
+    }
+
+    fn attribute(&self, credential: Option<&str>, _header: &mut Header, request: &Request) {
+        if self.sampler.is_running() {
+            self.sampler.record(credential, None, request);
+        }
+    }
+
+    fn is_sampling(&self) -> bool {
+        self.sampler.is_running()
     }
 
     fn clock_correction_ms(&self) -> i64 {

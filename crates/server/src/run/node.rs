@@ -48,6 +48,7 @@ use crate::host::open_files::{self, FileDescriptorLimits};
 use crate::host::start_marker::StartMarker;
 use crate::observe::metrics::{FrontendStats, Metrics};
 use crate::observe::telemetry;
+use crate::observe::top::Sampler;
 
 /// Tokio polls the driver and the sockets after at most this many tasks. The frontends yield
 /// earlier, at the end of their time slices. With the default of 61, batches are small, and an
@@ -634,9 +635,11 @@ async fn serve(
     tasks.spawn(save_changes);
     let saturated_flows = SaturatedFlows::default();
     let clock_correction_ms = Arc::default();
+    let sampler = Sampler::default();
     let backend = LocalNode {
         clock_correction_ms: Arc::clone(&clock_correction_ms),
         saturated_flows: saturated_flows.clone(),
+        sampler: sampler.clone(),
         metrics: metrics.clone(),
         events,
         readiness: readiness.clone(),
@@ -692,6 +695,7 @@ async fn serve(
         certificates,
         check_https,
         saturated_flows,
+        sampler,
         clock_correction_ms,
         throttled_clients: config.frontends.limits.throttled_clients.clone(),
         request_limits: RequestLimits::new(checked),

@@ -11,7 +11,7 @@ use quorate_access::{AuthError, Credential};
 use quorate_client::Client;
 use quorate_client::internal::NodeDescription;
 use quorate_gateway::{Backend, BoxFuture};
-use quorate_protocol::{Header, Rejection, Request, Response};
+use quorate_protocol::{Header, Principal, Rejection, Request, Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -220,6 +220,19 @@ impl Backend for RemoteCluster {
                 )),
             }
         })
+    }
+
+    /// Names the token in gets and listings, so that the node can attribute them. Other requests
+    /// already have a principal.
+    fn attribute(&self, credential: Option<&str>, header: &mut Header, _request: &Request) {
+        if let Some(name) = credential
+            && header.principals.is_empty()
+        {
+            header.principals.push(Principal {
+                name: name.to_owned(),
+                ..Principal::default()
+            });
+        }
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -348,6 +348,7 @@ impl State {
                     node: "node-1".to_owned(),
                     not_ready: None,
                     layout: self.layout.clone().unwrap_or_default(),
+                    can_sample: None,
                 }))
             }
             Request::Bucket(BucketRequest {
@@ -385,6 +386,7 @@ impl State {
             | Request::SetThrottle(_)
             | Request::Revocations
             | Request::Revoke(_)
+            | Request::Top(_)
             | Request::Notify(_)
             | Request::Apply(_) => Err(Rejection::Malformed("not over HTTP".to_owned())),
         }

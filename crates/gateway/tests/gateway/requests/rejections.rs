@@ -196,6 +196,7 @@ async fn unexpected_responses_are_internal_errors() {
         node: "n".to_owned(),
         not_ready: None,
         layout: Bytes::new(),
+        can_sample: None,
     });
     let written = KeyResponse::Written {
         context: context.clone(),

@@ -156,8 +156,12 @@ impl Driver {
             ) if !header.forwarded => {
                 self.retain_readable_buckets(name, &mut body);
                 let access = &self.config.access;
-                let allowed = access
-                    .authorize_enrolled(name, generation, &mut header, &body)
+                let authorized = access.authorize_enrolled(name, generation, &mut header, &body);
+                let sampler = &self.config.sampler;
+                if sampler.is_running() && authorized.is_ok() {
+                    sampler.record(Some(name), header.end_user(name), &body);
+                }
+                let allowed = authorized
                     .and_then(|()| self.charge_request(id, link, &body, frame.len()))
                     .and_then(|share| Ok((share, reserve_response(link, &body)?)));
                 let actor = Actor::quic(name, link.sender.remote_address());

@@ -51,6 +51,7 @@ use crate::host::same_host::SameHostDetector;
 use crate::observe::metrics::{Metrics, SetMetric as _};
 use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
+use crate::observe::top::Sampler;
 
 mod audit;
 mod client_limits;
@@ -70,6 +71,7 @@ mod requests;
 mod revocation;
 mod roster;
 mod send_queues;
+mod top;
 mod traffic;
 mod urgency;
 mod wall_clock;
@@ -160,6 +162,8 @@ pub(crate) struct DriverConfig {
     pub(crate) check_https: Arc<Notify>,
     /// The admission control flows whose queues are full. The gateway sheds their requests.
     pub(crate) saturated_flows: SaturatedFlows,
+    /// The request samples of `quorate top`.
+    pub(crate) sampler: Sampler,
     /// The node's correction of the system clock, which the gateway applies too.
     pub(crate) clock_correction_ms: Arc<AtomicI64>,
     /// The clients that have reached a limit.
@@ -369,6 +373,9 @@ impl Driver {
                 Duration::from_micros(1)
             };
             self.check_liveness();
+            if self.config.sampler.is_running() {
+                self.end_samples(began);
+            }
             if std::mem::take(&mut self.has_prefetched) {
                 self.handle_input(Input::Prefetched);
             }

@@ -229,6 +229,7 @@ impl Driver {
         match &request {
             Request::Revocations => return self.list_revocations(response_to),
             Request::Revoke(revoked) => return self.on_revoke(response_to, revoked),
+            Request::Top(top) => return self.start_sample(response_to, *top),
             _ => {}
         }
         if let Request::Notify(notify) = request {
@@ -426,11 +427,12 @@ impl Driver {
             status.non_members = self.non_members();
             status.non_members.extend(self.duplicate_processes());
         }
-        if let Response::Described(description) = &mut response
-            && description.node.is_empty()
-        {
+        if let Response::Described(description) = &mut response {
+            description.can_sample = Some(true);
             // Fill in the name here, because the sans-I/O node knows it only if it is in a layout.
-            description.node.clone_from(&self.config.name);
+            if description.node.is_empty() {
+                description.node.clone_from(&self.config.name);
+            }
         }
         if let Some(permit) = waiting.permit {
             let now = self.now();

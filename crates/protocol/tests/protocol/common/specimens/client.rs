@@ -14,6 +14,33 @@ fn revocations() -> Box<Revocations> {
     Box::new(all)
 }
 
+fn top_sample() -> TopSample {
+    let requests = RequestCounts {
+        reads: 300,
+        writes: 2,
+    };
+    TopSample {
+        requests,
+        keys: vec![TopKey {
+            bucket: text("cart"),
+            key: text("ann"),
+            requests,
+            nodes: vec![text("n1")],
+        }],
+        key_error: 1,
+        buckets: vec![TopBucket {
+            bucket: text("cart"),
+            requests,
+            keys_hidden: false,
+        }],
+        credentials: vec![TopCredential {
+            credential: Some(text("gateway")),
+            on_behalf_of: Some(text("shop")),
+            requests,
+        }],
+    }
+}
+
 fn missing(replicas: u32, responded: u32) -> Vec<RegionReplicas> {
     vec![RegionReplicas {
         region: "ap".to_owned(),
@@ -333,6 +360,7 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("layouts", Request::Layouts),
         ("revocations", Request::Revocations),
         ("revoke", Request::Revoke(revocations())),
+        ("top", Request::Top(TopRequest { duration_ms: 5_000 })),
         ("set-throttle", Request::SetThrottle(Some(1 << 20))),
         ("pull", of_node(NotifyAction::LongPoll(poll()))),
         (
@@ -505,6 +533,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
                 node: text("n1"),
                 not_ready: Some(text("closing")),
                 layout: Bytes::from_static(b"{}"),
+                can_sample: None,
             }),
         ),
         (
@@ -578,6 +607,16 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("repaired", Response::Repaired(maintenance::some_repaired())),
         ("applied", Response::Applied(2)),
         ("revoked", Response::Revocations(revocations())),
+        (
+            "described-can-sample",
+            Response::Described(DescribeResponse {
+                node: text("n1"),
+                not_ready: None,
+                layout: Bytes::from_static(b"{}"),
+                can_sample: Some(true),
+            }),
+        ),
+        ("top", Response::Top(Box::new(top_sample()))),
         ("throttle", Response::Throttle(layouts::some_throttle())),
         (
             "layouts",
