@@ -84,6 +84,7 @@ mod shared_hosts;
 mod slow_reads;
 mod small_disk;
 mod timeouts;
+mod top;
 mod transfer;
 mod ttl;
 mod updates;

@@ -26,7 +26,7 @@ fn the_binary_prints_its_version_and_its_commands() {
     assert_eq!(code, Some(0));
     for command in [
         "dev", "init", "server", "ready", "get", "put", "delete", "expire", "persist", "list",
-        "import", "export", "verify", "bench",
+        "import", "export", "verify", "bench", "top",
     ] {
         assert!(
             help.contains(&format!("\n  {command} ")),

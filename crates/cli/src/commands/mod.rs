@@ -33,5 +33,6 @@ pub(crate) mod server;
 pub(crate) mod start_marker;
 pub(crate) mod status;
 mod status_view;
+pub(crate) mod top;
 pub(crate) mod verify;
 pub(crate) mod watch;

@@ -10,6 +10,7 @@ mod forward;
 mod operations;
 mod revocations;
 mod single_node;
+mod top;
 
 use quorate_protocol::Rejection;
 
@@ -20,6 +21,7 @@ pub use bucket::RestoreRequest;
 pub use operations::{FailoverStats, MergedBuckets};
 pub use revocations::RevokeOutcome;
 pub use single_node::SingleNodeClient;
+pub use top::NodeSample;
 
 use crate::error::Error;
 
