@@ -41,7 +41,12 @@ fn a_misconfigured_node_shows_in_the_metrics_until_it_is_fixed() {
     cluster.stop_node(3, BOUND);
     fs::write(&secret_file, secret).unwrap();
     cluster.start_node(3);
-    cluster.await_metric(1, MISMATCHES, |peers| peers == 0);
+    // A node counts only connected peers, so wait for a sample that includes node 3.
+    cluster.await_metric(3, "quorate_ready", |ready| ready == 1);
+    cluster.await_metric(1, "quorate_peers_up", |peers| peers == 2);
+    let uptime_s = cluster.metric(1, "quorate_uptime_seconds").unwrap();
+    cluster.await_metric(1, "quorate_uptime_seconds", |now_s| now_s >= uptime_s + 2);
+    assert_eq!(cluster.metric(1, MISMATCHES), Some(0));
 
     let now_s = || UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
     let before_s = now_s();

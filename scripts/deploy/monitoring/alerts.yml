@@ -22,7 +22,7 @@ groups:
         annotations:
           summary: Most nodes are down or not ready
           description: >-
-            Only {{ $value }} nodes are ready. Quorum requests are failing.
+            Only {{ $value }} nodes are ready. Quorum requests or layout changes are failing.
           runbook_url: docs/operating/failures.md#quorum-loss
 
       - alert: QuorateHighErrorRate
@@ -155,11 +155,17 @@ groups:
           runbook_url: docs/operating/maintenance.md#tombstone-garbage-collection
 
       - alert: QuorateHintsFull
+        # The warning does not name the peer, so take the one for which the node holds the most.
         expr: >-
-          sum by (peer) (quorate_hints_pending_bytes) > 0
-          and on () (
-            sum(increase(quorate_hints_rejected_total[5m])) > 0
-            or max(quorate_warning{code="hints_full"}) == 1
+          sum by (peer) (
+            (
+              quorate_hints_pending_bytes > 0
+              and on () sum(increase(quorate_hints_rejected_total[5m])) > 0
+            )
+            or (
+              topk by (instance) (1, quorate_hints_pending_bytes > 0)
+              and on (instance) quorate_warning{code="hints_full"} == 1
+            )
           )
         for: 1m
         labels:
@@ -190,7 +196,7 @@ groups:
         # Every restart causes this warning for a while, also on the peers of the restarted node.
         expr: >-
           max without (code, severity) (quorate_warning{code="node_catching_up"}) == 1
-          unless on () (up{job="quorate"} == 0 or quorate_uptime_seconds < 300)
+          unless on () quorate_uptime_seconds < 300
         for: 1h
         labels:
           severity: warning
@@ -238,16 +244,17 @@ groups:
           runbook_url: docs/operating/failures.md#clock-skew
 
       - alert: QuorateSecretMismatch
-        # The nodes with the rarest secret disagree with the most peers.
-        expr: (quorate_secret_mismatch_peers > 0) == scalar(max(quorate_secret_mismatch_peers))
+        # One alert for the cluster, because both sides report a mismatch, and the node with the
+        # wrong secret may not be scraped.
+        expr: max(quorate_secret_mismatch_peers) > 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: Cluster secret mismatch on {{ $labels.instance }}
+          summary: The cluster secret differs between nodes
           description: >-
-            The `secret` file of {{ $labels.instance }} differs from that of {{ $value }} peers, so
-            they reject each other's contexts. `quorate status` names the nodes to correct.
+            Nodes have different `secret` files, so they reject each other's contexts.
+            `quorate status` names the nodes to correct.
           runbook_url: docs/reference/warnings.md#clocks-and-security
 
       - alert: QuorateSettingsMismatch
@@ -305,12 +312,15 @@ groups:
       - alert: QuorateBackupFailing
         # No node could make a backup, or the latest one is old or partial. If you set
         # backup_interval to more than 12 hours, raise the limit of one day. Only the node that
-        # takes a backup knows that it is running, so all nodes must agree that it is overdue.
+        # takes a backup knows that it is running, and so not overdue.
         expr: >-
           min(increase(quorate_backup_failures_total[15m])) > 0
           or time() - max(quorate_backup_last_timestamp_seconds > 0) > 86400
           or max(quorate_backup_missing_buckets) > 0
-          or min(quorate_warning{code="backup_overdue"}) == 1
+          or (
+            max(quorate_warning{code="backup_overdue"}) == 1
+            unless max(quorate_backup_running) == 1
+          )
           or max(quorate_warning{code="backup_degraded"}) == 1
         for: 30m
         labels:
@@ -361,7 +371,7 @@ groups:
         expr: >-
           max by (code, severity) (
             quorate_warning{code=~"bucket_without_replicas|last_region_leaving|duplicate_node"}
-            or quorate_warning{code=~"under_replicated|shared_host"}
+            or quorate_warning{code=~"under_replicated|shared_host|machine_required"}
           ) == 1
         for: 5m
         annotations:
@@ -374,7 +384,7 @@ groups:
         expr: >-
           quorate_warning{
             code!~"bucket_without_replicas|last_region_leaving|duplicate_node",
-            code!~"under_replicated|shared_host",
+            code!~"under_replicated|shared_host|machine_required",
             code!~"node_not_ready|node_inactive|node_recovering|node_unhealthy|node_catching_up",
             code!~"disk_full|disk_space_low|disk_slow|corrupt_records|hints_full|large_partition",
             code!~"clock_fault|certificate_expiring|ca_expiring|backup_overdue|backup_degraded",

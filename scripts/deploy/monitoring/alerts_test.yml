@@ -216,13 +216,15 @@ tests:
           - labels: '{alertname="QuorateHighReplicationLag", to_region="us", severity="warning"}'
             value: 1
 
-  # node-2 takes a long backup, which node-1 considers overdue. After 40 minutes, both do.
+  # node-2 takes a long backup, which node-1 considers overdue. It fails after 40 minutes.
   - interval: 1m
     input_series:
       - series: quorate_warning{instance="node-1", code="backup_overdue", severity="warning"}
         values: 1x80
       - series: quorate_warning{instance="node-2", code="backup_overdue", severity="warning"}
-        values: 0x40 1x40
+        values: 0x80
+      - series: quorate_backup_running{instance="node-2"}
+        values: 1x40 0x40
     promql_expr_test:
       - expr: count without (alertstate) (ALERTS{alertstate="firing"})
         eval_time: 40m
@@ -287,7 +289,7 @@ tests:
       - expr: count without (alertstate) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
-          - labels: '{alertname="QuorateSecretMismatch", instance="node-1", severity="critical"}'
+          - labels: '{alertname="QuorateSecretMismatch", severity="critical"}'
             value: 1
           - labels: '{alertname="QuorateLayoutOutdated", instance="node-1", severity="warning"}'
             value: 1

@@ -97,15 +97,20 @@ impl Node {
         let mut status = self.in_memory_status();
         status.maintenance.keys_with_tombstones = self.cx.keys_with_tombstones();
         status.keyspaces = self.keyspace_statuses();
+        if let Some(keys) = self.cx.keys_held() {
+            status.keys = keys;
+            status.keys_counted = true;
+        }
+        status.large_counters = self.large_counters();
+        status.expired_space = self.expired_space();
         status
     }
 
-    /// Builds this node's status report without reading the disk. It lacks the keyspaces and the
-    /// number of keys with tombstones.
+    /// Builds this node's status report without reading the disk. It lacks the keyspaces, the
+    /// exact key counts, and the figures that only notices need.
     pub fn in_memory_status(&mut self) -> NodeStatus {
         let maintenance = self.maintenance_status();
         let peers = self.cx.peers.iter().filter(|(_, peer)| !peer.up);
-        let keys = self.cx.keys_held();
         let unhealthy: Vec<_> = self
             .cx
             .health
@@ -128,8 +133,8 @@ impl Node {
                 .cx
                 .layout_learned_at
                 .map_or(0, |at| self.cx.now.since(at).as_secs()),
-            keys: keys.unwrap_or(self.cx.host_stats.records),
-            keys_counted: keys.is_some(),
+            keys: self.cx.host_stats.records,
+            keys_counted: false,
             disk_bytes: self.cx.host_stats.disk_bytes,
             disk_free_bytes: self.cx.host_stats.disk_free_bytes.unwrap_or(0),
             // If the free space is unknown, the node never rejects a write because of a full disk.
@@ -157,8 +162,8 @@ impl Node {
             revoked_peers: self.cx.host_stats.revoked_peers.clone(),
             failed_colocated_nodes: self.cx.host_stats.failed_colocated_nodes.clone(),
             keys_without_ttl: self.keys_without_ttl(),
-            large_counters: self.large_counters(),
-            expired_space: self.expired_space(),
+            large_counters: Vec::new(),
+            expired_space: None,
             superseded: self.cx.buckets.superseded_names(),
             unhealthy,
             monitored,

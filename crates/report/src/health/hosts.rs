@@ -61,8 +61,8 @@ impl<'a> HostMap<'a> {
             let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
             let message = format!(
                 "Replicas may share host {}: {} run there, but count as different machines. \
-                 Replace all but one with nodes on other hosts, or enrolled with `--machine \
-                 {first_machine}`.",
+                 Move all but one to other hosts, or pass `--machine {first_machine}` to `quorate \
+                 enroll` for a new node, or to `quorate cluster relocate` for a member.",
                 describe_host(nodes),
                 machines.names(&names).join(", ")
             );

@@ -45,25 +45,31 @@ impl LocalChecks {
         own: NodeStatus,
         duplicates: Vec<NonMember>,
         live: &LiveLayouts,
-        keyspaces: Vec<NamedKeyspace>,
+        list_keyspaces: impl FnOnce() -> Vec<NamedKeyspace>,
         read_history: impl FnOnce() -> Option<Vec<LayoutHistoryEntry>>,
     ) -> BTreeSet<WarningCode> {
         let Some(spec) = live.node(NodeId(own.id)) else {
             return BTreeSet::new();
         };
         let layout = live.newest();
-        let inputs = (layout.version(), keyspaces);
-        if self.history_checked_for.as_ref() != Some(&inputs) {
-            self.history_warnings.clear();
-            if redundancy::may_have_reduced_replicas(layout) {
+        let inputs = redundancy::may_have_reduced_replicas(layout)
+            .then(|| (layout.version(), list_keyspaces()));
+        if inputs.is_none() {
+            *self = LocalChecks::default();
+        }
+        if let Some(inputs) = inputs
+            && self.history_checked_for.as_ref() != Some(&inputs)
+        {
+            // After a failed read, the next run tries again.
+            if let Some(history) = read_history() {
                 self.history_warnings = redundancy::reduced_replica_warnings(&NodeLayoutStatus {
                     node: own.name.clone(),
                     live: live.clone(),
-                    history: read_history().unwrap_or_default(),
+                    history,
                     keyspaces: inputs.1.clone(),
                 });
+                self.history_checked_for = Some(inputs);
             }
-            self.history_checked_for = Some(inputs);
         }
 
         let nodes = [NodeOverview::new(spec, Some(&own))];
@@ -108,12 +114,15 @@ fn is_local(code: WarningCode) -> bool {
             | Code::LayoutChangeBlocked
             | Code::LayoutOutdated
     );
-    let is_about_a_command = matches!(
+    let comes_from_the_cli = matches!(
         code,
+        // Problems of the CLI's own query or files.
         Code::AvailabilityUnknown
             | Code::ClientCertificateExpiring
+            // `quorate cluster progress`
             | Code::CleanupPending
             | Code::RepairPending
+            // `quorate cluster plan`
             | Code::BootstrapPaused
             | Code::JoiningNodeUnreachable
             | Code::LoopbackAddress
@@ -139,7 +148,7 @@ fn is_local(code: WarningCode) -> bool {
             | Code::PossibleWriteLoss
             | Code::ForcedLayoutChange
     );
-    code.severity() > Severity::Info && !needs_other_nodes && !is_about_a_command
+    code.severity() > Severity::Info && !needs_other_nodes && !comes_from_the_cli
 }
 
 #[cfg(test)]

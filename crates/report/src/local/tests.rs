@@ -46,7 +46,7 @@ impl Example {
             self.status.nodes[0].clone(),
             self.status.non_members.clone(),
             &self.known.live,
-            self.known.keyspaces.clone(),
+            || self.known.keyspaces.clone(),
             || {
                 *reads += 1;
                 Some(self.known.history.clone())
@@ -73,6 +73,7 @@ fn example(code: Code) -> Example {
         Code::BucketWithoutReplicas => own.uncovered_buckets = vec!["cart".to_owned()],
         Code::UnderReplicated => return shrunken_cluster(),
         Code::SharedHost => return cluster_with_shared_host(),
+        Code::MachineRequired => return cluster_with_large_machine(),
         Code::NodeCatchingUp => own.maintenance.catching_up = 1,
         Code::HintsFull => {
             own.are_hints_full = true;
@@ -102,6 +103,7 @@ fn example(code: Code) -> Example {
         }
         Code::DiskSlow => own.disk_backlog_bytes = 1 << 30,
         Code::CorruptRecords => own.maintenance.corrupt_keys = 1,
+        Code::CorruptBlock => own.corrupt_files = Some(vec!["000012.sst".to_owned()]),
         Code::LargePartition => own.largest_partition = Some(partition(1 << 30, 1)),
         Code::KeysWithoutTtl => {
             own.disk_bytes = 100;
@@ -111,7 +113,8 @@ fn example(code: Code) -> Example {
             });
         }
         Code::ClockFault => own.clock_fault = Some("outvoted".to_owned()),
-        Code::CertificateExpiring => own.certificate = certificate(NOW + 100, 2 * NOW),
+        Code::CertificateExpiring => own.certificate = certificate(NOW + 1_000, 2 * NOW),
+        Code::CertificateExpired => own.certificate = certificate(NOW - 1, 2 * NOW),
         Code::CaExpiring => own.certificate = certificate(NOW + 100, NOW + 100),
         Code::BackupOverdue | Code::BackupDegraded => {
             own.backup = Some(BackupStatus {
@@ -134,6 +137,13 @@ fn shrunken_cluster() -> Example {
 fn cluster_with_shared_host() -> Example {
     let mut nodes = nodes(&["eu"; 3]);
     nodes[2].quic = "node-2:3".to_owned();
+    Example::with_history(&[&Layout::first(ClusterId(1), LayoutSpec::new(1, nodes)).unwrap()])
+}
+
+fn cluster_with_large_machine() -> Example {
+    let mut nodes = nodes(&["eu"; 4]);
+    nodes[1].machine = Some(nodes[0].name.clone());
+    nodes[1].zone = nodes[0].zone.clone();
     Example::with_history(&[&Layout::first(ClusterId(1), LayoutSpec::new(1, nodes)).unwrap()])
 }
 
@@ -311,9 +321,29 @@ fn the_rules_select_the_exported_codes_that_the_reference_lists() {
     }
 }
 
-/// Returns the number that follows `prefix` in a rule.
+#[test]
+fn each_code_that_the_general_rule_excludes_has_another_rule() {
+    // Rules cover these through metrics that version 0.2 exports too.
+    let covered_by_other_metrics = [
+        "ca_expiring",
+        "certificate_expiring",
+        "disk_full",
+        "large_partition",
+        "node_not_ready",
+        "node_recovering",
+        "node_unhealthy",
+    ];
+    let excluded = matched_codes(rules()["QuorateNodeWarning"], "code!~");
+    let selected = matched_codes(RULES, "code=");
+    let unselected: Vec<&str> = excluded.difference(&selected).copied().collect();
+    assert_eq!(unselected, covered_by_other_metrics);
+}
+
+/// Returns the number that follows `prefix` in a rule, whose whitespace is collapsed.
 fn threshold(alert: &str, prefix: &str) -> u64 {
-    let (_, rest) = rules()[alert].split_once(prefix).unwrap();
+    let words: Vec<&str> = rules()[alert].split_whitespace().collect();
+    let rule = words.join(" ");
+    let (_, rest) = rule.split_once(prefix).unwrap();
     rest.split_whitespace().next().unwrap().parse().unwrap()
 }
 
@@ -325,7 +355,7 @@ fn the_rules_have_the_thresholds_of_status() {
         example.status_codes().contains(&code)
     };
 
-    let skew_s = threshold("QuorateClockSkew", "\n          ) > ");
+    let skew_s = threshold("QuorateClockSkew", ")) ) > ");
     let warns_of_skew = |skew_s| warns(Code::ClockSkew, &|own| own.clock_s = NOW + skew_s);
     assert!(!warns_of_skew(skew_s));
     assert!(warns_of_skew(skew_s + 1));

@@ -261,6 +261,7 @@ impl WarningCode {
             Self::BucketWithoutReplicas
                 | Self::UnderReplicated
                 | Self::SharedHost
+                | Self::MachineRequired
                 | Self::LastRegionLeaving
                 // The remedy may be a restart.
                 | Self::SettingsMismatch

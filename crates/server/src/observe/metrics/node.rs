@@ -81,6 +81,8 @@ metrics! {
              epoch; 0 if none";
         backup_missing_buckets: Gauge = missing_buckets,
             "Buckets missing from the latest backup because of read failures";
+        backup_running: Gauge = u64::from(status.running),
+            "1 while this node takes a scheduled backup";
     }
 }
 

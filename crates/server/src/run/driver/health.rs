@@ -238,7 +238,7 @@ impl Driver {
             status,
             duplicates,
             self.node.layouts(),
-            self.node.named_keyspaces(),
+            || self.node.named_keyspaces(),
             || self.node.layout_history(),
         );
         metrics.update_warnings(&active);
