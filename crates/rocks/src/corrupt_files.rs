@@ -46,7 +46,7 @@ impl Suspect {
     }
 
     /// Whether this file may have caused an error. RocksDB names a corrupt table, but not a corrupt
-    /// blob file.
+    /// blob file. If the error names neither kind, any file may have caused it.
     fn may_have_caused(&self, error: &str) -> bool {
         if error.contains(".sst") || error.contains(".blob") {
             error.contains(&format!("/{}", self.name))

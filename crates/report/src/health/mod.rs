@@ -175,6 +175,7 @@ fn warnings(
             ));
         }
         warnings.extend(self_reported_warnings(&node.name, reported));
+        warnings.extend(certificates::expiry_warning(&node.name, reported, now_s));
     }
     warnings.extend(buckets::missing_replica_warnings(status));
     warnings.extend(large_partition_warning(nodes));
@@ -319,7 +320,6 @@ fn self_reported_warnings(name: &str, reported: &ReportedStatus) -> Vec<Warning>
     warnings.extend(corrupt_block_warning(name, reported));
     let overload = reported.traffic.overload.iter();
     warnings.extend(overload.flat_map(|overload| overload::warnings(overload, name)));
-    warnings.extend(certificates::expiry_warning(name, reported));
     if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
         warnings.push(Warning::for_node(
             WarningCode::DiskSlow,
@@ -366,7 +366,7 @@ fn corrupt_block_warning(name: &str, reported: &ReportedStatus) -> Option<Warnin
          writes on this node. Rebuild {name} before you stop any other node: see \
          docs/operating/failures.md#corrupt-blocks."
     );
-    Some(Warning::for_node(WarningCode::CorruptBlock, name, message))
+    Some(Warning::for_node(WarningCode::CorruptBlock, name, message).with_cause(name))
 }
 
 /// Warns if the largest partition is much larger than the average. All its replicas report it, so

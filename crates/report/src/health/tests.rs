@@ -108,13 +108,33 @@ fn an_expired_certificate_or_ca_blocks_restarts() {
     for (renew_s, until_s, ca_until_s, facts) in [
         (due, NOW - 1, later, ["expired", "renew --offline"]),
         (due, NOW - 1, 0, ["expired", "renew --offline"]),
-        (due, NOW + 500, later, ["about to", "renew --offline"]),
+        (due, NOW + 500, later, ["about to", "renew` on"]),
         (due, NOW - 1, NOW - 1, ["expired", "Rotate the CA"]),
         (later, later, NOW + 500, ["about to", "Rotate the CA"]),
     ] {
         let blockers = certificate_blockers(renew_s, until_s, ca_until_s);
         assert_warning(&blockers, Code::CertificateExpired, &["node-2"], &facts);
     }
+}
+
+#[test]
+fn an_expired_certificate_blocks_restarts_although_the_clock_of_its_node_is_behind() {
+    let mut warnings = warnings_after_change(|status| {
+        status.nodes[1].clock_s = NOW - 1_200;
+        status.nodes[1].certificate = CertificateValidity {
+            since_s: NOW - 10_000,
+            until_s: NOW - 1,
+            renew_s: NOW - 100,
+            ca_until_s: 2 * NOW,
+        };
+    });
+    warnings.retain(|warning| warning.code.blocks_restart());
+    assert_warning(
+        &warnings,
+        Code::CertificateExpired,
+        &["node-2"],
+        &["expired"],
+    );
 }
 
 #[test]
