@@ -55,8 +55,9 @@ impl Credential {
                  {PATTERNS_MAX} bucket patterns"
             )));
         }
-        // Do not attach the principal to gets and lists. It is needed only for bucket and
-        // notification quotas, which do not apply to those requests.
+        // Do not attach the principal to gets and lists. The node needs it only for bucket and
+        // notification quotas, which do not apply to those requests. A standalone gateway adds the
+        // name itself, for `quorate top`.
         if !matches!(request, Request::Get(_) | Request::List(_)) {
             header.principals.push(self.principal());
         }

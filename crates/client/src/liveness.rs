@@ -50,7 +50,7 @@ impl RequestActivity {
                 action: NotifyAction::LongPoll(poll),
                 ..
             }) if poll.wait_ms > WATCH_POLL_WAIT_MS => return None,
-            // A sample has its own timeout, and should survive a short pause of its node.
+            // A sample takes seconds, and has its own timeout.
             Request::Top(_) => return None,
             Request::Write(write) => write.keys.iter().all(|key| {
                 matches!(

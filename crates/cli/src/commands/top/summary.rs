@@ -148,13 +148,15 @@ impl Summary {
                 nodes,
             });
         }
-        let buckets = busiest_first(totals.buckets)
+        let buckets: Vec<BucketRow> = busiest_first(totals.buckets)
             .take(limit)
             .map(|(bucket, requests)| BucketRow {
                 bucket,
                 load: load(requests),
             })
             .collect();
+        let mut hidden_buckets = totals.hidden_buckets;
+        hidden_buckets.retain(|name| buckets.iter().any(|row| row.bucket == *name));
         let credentials = busiest_first(totals.credentials)
             .take(limit)
             .map(|((credential, gateway), requests)| CredentialRow {
@@ -171,7 +173,7 @@ impl Summary {
             keys,
             other_key_requests_max,
             buckets,
-            hidden_buckets: totals.hidden_buckets,
+            hidden_buckets,
             credentials,
         }
     }

@@ -13,7 +13,7 @@ use std::time::Instant;
 use quorate_node::Caller;
 use quorate_protocol::{
     BUCKET_BYTES_MAX, KEY_BYTES_MAX, RESERVED_PREFIX, Request, RequestCounts, TOP_ENTRIES_MAX,
-    TopBucket, TopCredential, TopKey, TopSample,
+    TopBucket, TopCredential, TopKey, TopSample, WRITE_KEYS_MAX,
 };
 
 use sketch::FrequentItems;
@@ -26,7 +26,7 @@ const COUNTERS: usize = 1024;
 const SAMPLES_MAX: usize = 8;
 
 /// The share of [`SAMPLES_MAX`] for one credential, so that it cannot lock out the others.
-const SAMPLES_PER_CREDENTIAL_MAX: usize = 4;
+const SAMPLES_PER_CREDENTIAL_MAX: usize = 2;
 
 /// Longer names of tokens are ignored. Nodes do not validate those that `cli` reports.
 const NAME_BYTES_MAX: usize = 255;
@@ -81,16 +81,54 @@ impl Sampler {
         on_behalf_of: Option<&str>,
         request: &Request,
     ) {
+        let Some(accesses) = Accesses::of(request) else {
+            return;
+        };
         let now = Instant::now();
         for sample in self.lock().iter_mut() {
             if now < sample.ends_at {
-                sample.record(credential, on_behalf_of, request);
+                sample.record(credential, on_behalf_of, &accesses);
             }
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Sample>> {
         self.0.samples.lock().expect("lock poisoned")
+    }
+}
+
+/// What one request reads or writes.
+struct Accesses<'a> {
+    /// The distinct buckets and keys. A listing has no key.
+    targets: BTreeSet<(&'a str, Option<&'a str>)>,
+    /// One read or one write.
+    each: RequestCounts,
+}
+
+impl<'a> Accesses<'a> {
+    /// Returns `None` unless this is a get, write or listing outside the cluster's own buckets. The
+    /// request has not been validated yet, so it may have any size.
+    fn of(request: &'a Request) -> Option<Accesses<'a>> {
+        let targets: BTreeSet<_> = match request {
+            Request::Get(get) => [(&*get.bucket, Some(&*get.key))].into(),
+            Request::Write(write) if write.keys.len() <= WRITE_KEYS_MAX => {
+                let keys = write.keys.iter();
+                keys.map(|it| (&*it.bucket, Some(&*it.key))).collect()
+            }
+            Request::List(_) => request.buckets().map(|bucket| (bucket, None)).collect(),
+            _ => return None,
+        };
+        let has_excluded_bucket = targets.iter().any(|(bucket, _)| {
+            bucket.starts_with(RESERVED_PREFIX) || bucket.len() > BUCKET_BYTES_MAX
+        });
+        if has_excluded_bucket || targets.is_empty() {
+            return None;
+        }
+        let each = RequestCounts {
+            reads: u64::from(!request.is_write()),
+            writes: u64::from(request.is_write()),
+        };
+        Some(Accesses { targets, each })
     }
 }
 
@@ -123,34 +161,23 @@ impl Sample {
         }
     }
 
-    /// Counts a get, write or listing, unless it accesses the cluster's own buckets. The request
-    /// has not been validated yet, so its names may have any length.
-    fn record(&mut self, credential: Option<&str>, on_behalf_of: Option<&str>, request: &Request) {
-        let keys: Vec<(&str, &str)> = match request {
-            Request::Get(get) => vec![(&get.bucket, &get.key)],
-            Request::Write(write) => write.keys.iter().map(|k| (&*k.bucket, &*k.key)).collect(),
-            Request::List(_) => Vec::new(),
-            _ => return,
-        };
-        let buckets: BTreeSet<&str> = request.buckets().collect();
-        let is_excluded =
-            |bucket: &&str| bucket.starts_with(RESERVED_PREFIX) || bucket.len() > BUCKET_BYTES_MAX;
-        if buckets.iter().any(is_excluded) {
-            return;
-        }
-        let counts = RequestCounts {
-            reads: u64::from(!request.is_write()),
-            writes: u64::from(request.is_write()),
-        };
-        self.requests += counts;
-        for (bucket, key) in keys {
-            if key.len() <= KEY_BYTES_MAX {
-                self.keys.add((bucket.to_owned(), key.to_owned()), counts);
+    /// Counts each access as one request, so that a batch weighs as much as its keys.
+    fn record(
+        &mut self,
+        credential: Option<&str>,
+        on_behalf_of: Option<&str>,
+        accesses: &Accesses<'_>,
+    ) {
+        let mut counts = RequestCounts::default();
+        for &(bucket, key) in &accesses.targets {
+            counts += accesses.each;
+            self.buckets.add(bucket.to_owned(), accesses.each);
+            if let Some(key) = key.filter(|key| key.len() <= KEY_BYTES_MAX) {
+                self.keys
+                    .add((bucket.to_owned(), key.to_owned()), accesses.each);
             }
         }
-        for bucket in buckets {
-            self.buckets.add(bucket.to_owned(), counts);
-        }
+        self.requests += counts;
         let on_behalf_of = on_behalf_of.filter(|name| name.len() <= NAME_BYTES_MAX);
         let client = (credential.map(String::from), on_behalf_of.map(String::from));
         self.credentials.add(client, counts);
@@ -218,15 +245,15 @@ mod tests {
 
     fn result_of(requests: &[Request]) -> TopSample {
         let mut sample = sample("cli");
-        for request in requests {
-            sample.record(None, None, request);
+        for accesses in requests.iter().filter_map(Accesses::of) {
+            sample.record(None, None, &accesses);
         }
         sample.finish(|_| true, |_, _| Vec::new())
     }
 
     #[test]
-    fn a_batch_counts_once_per_key_and_bucket() {
-        let keys = [("a", "1"), ("b", "1"), ("a", "2")];
+    fn a_batch_counts_once_per_distinct_key() {
+        let keys = [("a", "1"), ("b", "1"), ("a", "2"), ("a", "2")];
         let batch = Write {
             keys: keys
                 .map(|(bucket, key)| KeyWrite::new(bucket, key, Action::Delete))
@@ -234,10 +261,10 @@ mod tests {
             options: Options::default(),
         };
         let result = result_of(&[Request::Write(batch)]);
-        assert_eq!(result.requests.writes, 1);
+        assert_eq!(result.requests.writes, 3);
         assert_eq!(result.keys.len(), 3);
         let writes: Vec<_> = result.buckets.iter().map(|b| b.requests.writes).collect();
-        assert_eq!(writes, [1, 1]);
+        assert_eq!(writes, [2, 1]);
     }
 
     #[test]
@@ -257,8 +284,8 @@ mod tests {
     fn concurrent_samples_are_limited_per_credential_and_in_total() {
         let sampler = Sampler::default();
         let start_all = |name| (0..99).filter(|_| sampler.try_start(sample(name))).count();
-        assert_eq!(["a", "b", "c"].map(start_all), [4, 4, 0]);
-        assert_eq!(sampler.remove(|sample| sample.requester == "a").len(), 4);
+        assert_eq!(["a", "b", "c", "d", "e"].map(start_all), [2, 2, 2, 2, 0]);
+        assert_eq!(sampler.remove(|sample| sample.requester == "a").len(), 2);
         assert!(sampler.is_running());
         sampler.remove(|_| true);
         assert!(!sampler.is_running());

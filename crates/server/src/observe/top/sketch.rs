@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_items_affect_neither_the_list_nor_the_error() {
+    fn hidden_items_are_neither_listed_nor_counted_as_omitted() {
         let mut sketch = FrequentItems::new(16);
         for item in ["secret", "secret", "public"] {
             sketch.add(item, READ);

@@ -22,9 +22,10 @@ impl Driver {
                 format!("sample duration too long: {duration:?}, limit {TOP_DURATION_MAX:?}")
             }
             Some(requester) => {
-                let sample = Sample::new(caller, requester, Instant::now() + duration);
+                let sample = Sample::new(caller, requester.clone(), Instant::now() + duration);
                 if self.config.sampler.try_start(sample) {
-                    tracing::debug!(?duration, "sampling requests");
+                    let node = &self.config.name;
+                    tracing::info!(node, requester, ?duration, "sampling requests");
                     return;
                 }
                 "too many concurrent samples; retry when another `quorate top` has ended".to_owned()
