@@ -81,6 +81,7 @@ mod retirement;
 mod revocation;
 mod serial;
 mod shared_hosts;
+mod slow_node;
 mod slow_reads;
 mod small_disk;
 mod timeouts;

@@ -193,6 +193,10 @@ pub struct Limits {
     /// The maximum difference between this node's wall clock and the median clock of the reachable
     /// nodes. Beyond it, this node rejects writes that store a timestamp.
     pub clock_off_max: Duration,
+    /// The maximum random delay of a round of commit reports. Without it, these probes can stay in
+    /// phase with a periodic pause of a peer, such as CPU throttling, and never notice it. The
+    /// default of zero suits tests that count reports.
+    pub report_jitter_max: Duration,
     /// The maximum size of the hints that this node stores per target node, in bytes of keys and
     /// records. The total for all targets is limited to four times as much. Further hints are
     /// rejected, so their writes get fewer acknowledgements.
@@ -267,6 +271,7 @@ impl Default for Limits {
             record_cache_bytes: 64 * 1024 * 1024,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_SKEW_MAX,
+            report_jitter_max: Duration::ZERO,
             hint_bytes_max: 256 * 1024 * 1024,
             hint_writes_max: 1024,
             background_bytes_per_second: 10 * 1024 * 1024,

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::bucket_group::BucketGroup;
 use crate::certificate_times::CertificateValidity;
+use crate::health::Slowness;
 use crate::keyspaces::KeyspaceStatus;
 use crate::overload::{OverloadStatus, ThrottledClient};
 use crate::redis_traffic::RedisTraffic;
@@ -259,6 +260,8 @@ pub struct NodeStatus {
     /// of no such block, or runs 0.2.0.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub corrupt_files: Option<Vec<String>>,
+    /// The node's latencies, if it is a latency outlier in its region.
+    pub slowness: Option<Slowness>,
 }
 
 /// The keys of one bucket whose counter totals are near their size limit.

@@ -88,7 +88,7 @@ pub use explanation::{
 };
 pub use fair_queue::FairQueue;
 pub use flow::Flow;
-pub use health::{HealthReport, Suspicion, Symptom};
+pub use health::{HealthReport, LatencyComparison, Slowness, Suspicion, Symptom};
 pub use ids::{BucketId, RequestId, VnodeId};
 pub use key_change::{KeyChange, MissingDependencies};
 pub use keyspaces::{

@@ -113,7 +113,7 @@ pub struct CommitReport {
     pub secret: u32,
     /// The free and the required disk space in bytes, if the sender's disk is nearly full.
     pub full: Option<(u64, u64)>,
-    /// The gray failures that the sender observes. `None` if it has nothing to report.
+    /// The sender's health observations. Version 0.2 sends `None` if it has nothing to report.
     pub health: Option<HealthReport>,
     /// The number of times the sender has lost its connection to the receiver since startup.
     pub disconnects: u64,

@@ -194,6 +194,7 @@ impl AntiEntropy {
                 Err(rejection) => self.interrupt_exchange(cx, &exchange, rejection.into()),
             };
         };
+        cx.health.slowness.record_load(cx.now);
         let request = MaintenanceRequest::Stream(StreamRequest {
             vnode,
             from,

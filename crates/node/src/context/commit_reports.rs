@@ -1,17 +1,21 @@
 //! Sends commit reports, which are a node's heartbeats. A report contains the commit number (rule
 //! R2), a hash of the layouts, the wall-clock time, the id of the secret, whether the disk is full,
-//! and the node's suspicions about its peers.
+//! and the node's health observations.
 //!
 //! [Monitored peers](crate::cluster::monitoring) get a report in every round. Idle peers get one:
 //!
 //! - when they connect,
 //! - when a layout retires, or when the wall clock, the disk-full state or the suspicions change,
+//! - when this node becomes slow, or recovers,
 //! - when this node may have been partitioned from the others,
 //! - when their last report went unanswered,
 //! - and in round-robin order, one peer per round.
 
+use std::time::Duration;
+
 use quorate_protocol::{CommitReport, HealthReport, MaintenanceRequest, Suspicion};
 use quorate_ring::NodeId;
+use rand::Rng;
 
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
@@ -27,6 +31,7 @@ pub(crate) struct CommitReporter {
     clock_ms: u64,
     is_outvoted: bool,
     is_full: bool,
+    is_slow: bool,
     suspects: Vec<(u64, Suspicion)>,
     last_idle_peer: Option<NodeId>,
 }
@@ -50,6 +55,15 @@ impl NodeContext {
         self.report_commits(receivers.map(|(node, _)| *node).collect::<Vec<_>>());
     }
 
+    /// Draws the additional delay before the next round of commit reports.
+    pub(crate) fn draw_report_jitter(&mut self) -> Duration {
+        let jitter_max = self.config.limits.report_jitter_max;
+        if jitter_max.is_zero() {
+            return Duration::ZERO;
+        }
+        self.rng.random_range(Duration::ZERO..jitter_max)
+    }
+
     /// Checks whether any state that all peers act on has changed since the last broadcast, and if
     /// so, records the new state and returns true.
     fn update_reported_state(&mut self) -> bool {
@@ -58,6 +72,7 @@ impl NodeContext {
             clock_ms: self.clocks.local_time_ms(Time(0)),
             is_outvoted: self.clocks.outvoted_by().is_some(),
             is_full: self.host_stats.low_disk_space().is_some(),
+            is_slow: self.is_slow(self.config.me),
             suspects: self.health_report().suspects,
             last_idle_peer: last.last_idle_peer,
         };
@@ -66,6 +81,7 @@ impl NodeContext {
             > step_max.as_millis()
             || current.is_outvoted != last.is_outvoted
             || current.is_full != last.is_full
+            || current.is_slow != last.is_slow
             || current.suspects != last.suspects;
         if has_changed {
             self.commit_reports = current;
@@ -84,15 +100,19 @@ impl NodeContext {
                 .host_stats
                 .low_disk_space()
                 .map(|full| (full.free, full.needed)),
-            health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
             ..self.replica.commit_report()
         };
+        let health = self.health_report();
         for node in nodes {
             let Some(peer) = self.peers.get_mut(&node) else {
                 continue;
             };
             peer.is_report_due = false;
             let report = MaintenanceRequest::CommitReport(CommitReport {
+                health: Some(HealthReport {
+                    response: peer.health.response,
+                    ..health.clone()
+                }),
                 disconnects: peer.disconnects,
                 ..report.clone()
             });

@@ -107,11 +107,16 @@ impl NodeContext {
             && !self.is_degraded(node, self.owner_candidates(vnode))
     }
 
-    /// The primaries after this node in the preference list that can take over.
+    /// The primaries after this node in the preference list that can take over. Slow primaries
+    /// count as the last ones, as they do for routing.
     fn successors(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> {
-        self.owner_candidates(vnode)
+        let primaries = self
+            .owner_candidates(vnode)
             .iter()
-            .map(|replica| replica.node)
+            .map(|replica| replica.node);
+        let fast = primaries.clone().filter(|node| !self.is_slow(*node));
+        let slow = primaries.filter(|node| self.is_slow(*node));
+        fast.chain(slow)
             .skip_while(|node| *node != self.config.me)
             .filter(move |node| self.can_take_over(vnode, *node))
     }

@@ -283,9 +283,11 @@ impl NodeContext {
     /// Starts processing an input. Takes over `out` as the buffer to which outputs are appended.
     pub(crate) fn begin_input(&mut self, now: Time, out: &mut Vec<Output>) {
         std::mem::swap(&mut self.out, out);
-        if self.started_at.is_some() && now.since(self.now) > STALL_MIN {
+        let gap = now.since(self.now);
+        if self.started_at.is_some() && gap > STALL_MIN {
             self.freshness.record_stall(now);
         }
+        self.health.slowness.record_input_gap(gap);
         self.now = now;
         self.started_at.get_or_insert(now);
         self.layout_learned_at.get_or_insert(now);
@@ -337,9 +339,12 @@ impl NodeContext {
     pub(crate) fn on_durable(&mut self, durable_up_to: DurableWatermark) {
         let local = &mut self.local;
         let out = &mut self.out;
-        self.replica.advance(durable_up_to, |waiter, reply| {
+        let committed_at = self.replica.advance(durable_up_to, |waiter, reply| {
             deliver_reply(waiter, reply, local, out);
         });
+        if let Some(at) = committed_at {
+            self.health.slowness.record_sync(self.now.since(at));
+        }
     }
 
     /// Returns the keyspaces that this node has learned of since the last call.

@@ -68,7 +68,7 @@ impl Node {
             self.cx.replica.store_commit_reports();
         }
         if self.commit_report_at <= now {
-            self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
+            self.commit_report_at = now.after(COMMIT_REPORT_EVERY + self.cx.draw_report_jitter());
             self.cx.check_health();
             self.cx.send_commit_reports();
             // Wait a while after startup, because nodes in other regions take longer to connect and
@@ -367,6 +367,7 @@ impl Node {
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::Stream(message) => {
+                self.cx.health.slowness.record_load(self.cx.now);
                 return self.cx.add_maintenance_job(waiter, Job::Stream(message));
             }
             MaintenanceRequest::Parts(message) => match RangeHashJob::new(&message) {

@@ -185,6 +185,7 @@ impl Node {
             cluster_settings: self.cluster_settings(),
             same_host_peers: self.same_host_peers.clone(),
             corrupt_files: (!corrupt_files.is_empty()).then_some(corrupt_files),
+            slowness: self.slowness(),
         }
     }
 

@@ -10,7 +10,7 @@ use quorate_protocol::{
     ExpiredDataUsage, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
     LayoutHistoryEntry, LayoutReply, LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus,
     Message, NamedKeyspace, NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply,
-    ReplicaRequest, Request, Symptom, VnodeId,
+    ReplicaRequest, Request, Slowness, Symptom, VnodeId,
 };
 use quorate_ring::{MachineReachability, NodeId, NodeSpec};
 use quorate_storage::Storage;
@@ -161,6 +161,12 @@ impl Node {
     pub fn symptom(&self) -> Option<Symptom> {
         let mut unhealthy = self.cx.health.unhealthy();
         unhealthy.find_map(|(node, symptom)| (node == self.cx.config.me).then_some(symptom))
+    }
+
+    /// This node's latencies, if it is a latency outlier in its region.
+    #[must_use]
+    pub fn slowness(&self) -> Option<Slowness> {
+        self.cx.health.slowness.verdict()
     }
 
     /// The milliseconds that this node adds to its wall clock, because most peers contradict it.

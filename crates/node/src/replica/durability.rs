@@ -164,17 +164,17 @@ impl<W> CommitTracker<W> {
         &mut self,
         durable_up_to: DurableWatermark,
         mut notify: impl FnMut(W, ReplicaReply),
-    ) {
+    ) -> Option<Time> {
         let before = std::mem::replace(&mut self.durable_up_to, durable_up_to);
         debug_assert!(
             before.written <= durable_up_to.written && before.synced <= durable_up_to.synced,
             "the disk loses no progress"
         );
-        while self
-            .stamps
-            .front()
-            .is_some_and(|(goal, _)| self.has_reached(*goal))
+        let mut committed_at = None;
+        while let Some(&(goal, at)) = self.stamps.front()
+            && self.has_reached(goal)
         {
+            committed_at = Some(at);
             self.stamps.pop_front();
         }
         self.backlog.remove_up_to(durable_up_to.written);
@@ -211,6 +211,7 @@ impl<W> CommitTracker<W> {
                 notify(waiter, reply);
             }
         }
+        committed_at.filter(|_| durable_up_to.synced > before.synced)
     }
 }
 
@@ -374,18 +375,19 @@ impl<W> Replica<W> {
         self.commits.new_generations.insert(id, seq);
     }
 
-    /// Advances the durable watermark, and calls `notify` for each reply that it releases.
+    /// Advances the durable watermark, and calls `notify` for each reply that it releases. If a
+    /// sync has finished, returns the time of the last commit that waited for it.
     pub(crate) fn advance(
         &mut self,
         durable_up_to: DurableWatermark,
         notify: impl FnMut(W, ReplicaReply),
-    ) {
+    ) -> Option<Time> {
         if self.disk_failure().is_some() {
-            return;
+            return None;
         }
         self.storage.advance(durable_up_to);
         self.rollback.advance(durable_up_to.written);
-        self.commits.advance(durable_up_to, notify);
+        self.commits.advance(durable_up_to, notify)
     }
 
     /// Records that the disk has failed. From now on, nothing is acknowledged. Returns all requests

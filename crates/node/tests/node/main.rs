@@ -94,6 +94,7 @@ mod session_limits;
 mod sessions;
 mod slices;
 mod slow_disks;
+mod slow_nodes;
 mod streams;
 mod superseded_buckets;
 mod tombstone_gc;

@@ -10,6 +10,7 @@ pub(crate) mod overload;
 pub(crate) mod redis;
 pub(crate) mod redundancy;
 mod settings;
+mod slow;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,6 +178,7 @@ fn warnings(
         warnings.extend(self_reported_warnings(&node.name, reported));
         warnings.extend(certificates::expiry_warning(&node.name, reported, now_s));
     }
+    warnings.extend(status.nodes.iter().filter_map(slow::slow_node_warning));
     warnings.extend(buckets::missing_replica_warnings(status));
     warnings.extend(large_partition_warning(nodes));
     warnings.extend(keys_without_ttl_warning(nodes));

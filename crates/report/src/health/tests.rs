@@ -419,6 +419,25 @@ fn an_unhealthy_node_is_named_once_whether_it_responds_or_not() {
 }
 
 #[test]
+fn a_slow_node_is_named_with_its_latencies_unless_it_is_unhealthy() {
+    let latency = |node_us, peers_us| quorate_protocol::LatencyComparison { node_us, peers_us };
+    let slowness = Some(quorate_protocol::Slowness {
+        sync: latency(300_000, 2_000),
+        response: Some(latency(450_000, 800)),
+    });
+    let warnings = warnings_after_change(|status| status.nodes[2].slowness = slowness);
+    let facts = "sync time 300.0 ms (peers: 2.0 ms), response time 450.0 ms (peers: 0.8 ms)";
+    assert_warning(&warnings, Code::NodeSlow, &["node-3"], &[facts]);
+
+    let warnings = warnings_after_change(|status| {
+        let node = &mut status.nodes[2];
+        node.slowness = slowness;
+        node.unhealthy = vec![(node.id, "it hangs".to_owned())];
+    });
+    assert_warning(&warnings, Code::NodeUnhealthy, &["node-3"], &["it hangs"]);
+}
+
+#[test]
 fn a_broken_link_between_two_nodes_is_a_warning() {
     let warnings =
         warnings_after_change(|status| status.nodes[2].unreachable.push("node-2".into()));

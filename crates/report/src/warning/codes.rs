@@ -82,8 +82,10 @@ warning_codes! {
     NodeFailed: Warning,
     /// A node responds, but cannot serve all requests.
     NodeNotReady: Warning,
-    /// A node is slow or its disk hangs.
+    /// A node is very slow or flapping, or its disk hangs.
     NodeUnhealthy: Warning,
+    /// A node syncs or responds much more slowly than its peers.
+    NodeSlow: Warning,
     /// A node reaches too few peers to become active.
     NodeInactive: Warning,
     /// A node is recovering lost data from other replicas.

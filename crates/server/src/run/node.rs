@@ -429,6 +429,7 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
             anti_entropy_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
             stream_bytes_per_second: config.stream_bytes_per_second as u64,
             bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
+            report_jitter_max: Duration::from_millis(100),
             ..defaults
         },
         is_founder: StartMarker::read(&config.data_dir) == Some(StartMarker::Init),

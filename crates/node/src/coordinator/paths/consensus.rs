@@ -54,6 +54,7 @@ impl Coordinator {
             check_owner_health(cx, &req, sender)?;
             if !req.header.is_last_resort {
                 cx.check_should_propose(req.target.vnode)?;
+                check_owner_speed(cx, &req, sender)?;
             }
         }
         if let Some(wait) = prefetch_condition_for_records(cx, &req) {
@@ -82,6 +83,19 @@ fn check_owner_health(cx: &NodeContext, req: &KeyRequest, sender: NodeId) -> Res
     Ok(())
 }
 
+/// Steps aside if this node is slow and the sender cannot know that. Any other sender has already
+/// tried the faster replicas.
+fn check_owner_speed(cx: &NodeContext, req: &KeyRequest, sender: NodeId) -> Result<(), Rejection> {
+    let me = cx.config.me;
+    if cx.is_slow(me)
+        && !cx.knows_slow_nodes(sender)
+        && candidates(cx, &req.target, owner::locality(cx, req)).first() != Some(&me)
+    {
+        return Err(Rejection::Recovering("node is slow".to_owned()));
+    }
+    Ok(())
+}
+
 /// The read-before-write rule, which also applies to gets: read from a quorum until the proposer's
 /// replica has caught up in its term (rule L5), or if the client requires more than a majority.
 pub(crate) fn needs_quorum_read(request: &Request, target: &KeyTarget, is_caught_up: bool) -> bool {
@@ -96,6 +110,7 @@ pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Localit
         is_self_eligible: should_propose && owner_selection::is_eligible(cx, target),
         // A Paxos majority may span regions, so the proposer's region needs no majority of its own.
         needs_regional_quorum: false,
+        avoids_slow_nodes: true,
     };
     criteria.rank(cx, target, locality)
 }

@@ -13,6 +13,7 @@ pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Localit
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: is_eligible(cx, target),
         needs_regional_quorum: true,
+        avoids_slow_nodes: false,
     };
     criteria.rank(cx, target, locality)
 }
@@ -33,6 +34,8 @@ pub(super) struct OwnerSelectionCriteria {
     pub(super) is_self_eligible: bool,
     /// Whether to avoid regions in which degraded replicas leave no working majority.
     pub(super) needs_regional_quorum: bool,
+    /// Whether slow nodes come after the other nodes that are not degraded.
+    pub(super) avoids_slow_nodes: bool,
 }
 
 impl OwnerSelectionCriteria {
@@ -67,6 +70,7 @@ impl OwnerSelectionCriteria {
                 self.needs_regional_quorum && lacks_regional_quorum(node),
                 degraded.iter().any(|replica| replica.node == node),
                 node == me && !self.is_self_eligible,
+                self.avoids_slow_nodes && cx.is_slow(node),
             )
         });
         nodes

@@ -14,6 +14,7 @@
 //! | `time` | advances time, and sets clocks |
 //! | `records` | finds a key's replicas, and inspects their records |
 //! | `consensus` | creates a linearizable bucket, and runs its rounds one by one |
+//! | `timed` | runs a cluster with slow links, slow disks or paused processes |
 //! | `wan`, `populated` | starts a cluster with latency, or with a large partition |
 
 mod client;
@@ -29,6 +30,7 @@ mod requests;
 mod responses;
 mod setup;
 mod time;
+mod timed;
 mod values;
 mod wan;
 
@@ -43,6 +45,7 @@ pub(crate) use requests::*;
 pub(crate) use responses::*;
 pub(crate) use setup::*;
 pub(crate) use time::*;
+pub(crate) use timed::*;
 pub(crate) use values::*;
 pub(crate) use wan::*;
 

@@ -33,7 +33,7 @@ fn some_tombstones() -> KeyTombstones {
 }
 
 /// One request of each kind, with a name.
-pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 14] {
+pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 15] {
     let vnode_tombstones = || VnodeTombstones {
         vnode: VNODE,
         keys: vec![some_tombstones()],
@@ -62,6 +62,36 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 14] {
                 secret: 0x0123_4567,
                 full: None,
                 health: None,
+                disconnects: 0,
+                is_outvoted: false,
+            }),
+        ),
+        (
+            "maintenance-commit-report-slow",
+            MaintenanceRequest::CommitReport(CommitReport {
+                open: 1,
+                base: 1_000,
+                number: 1_024,
+                layouts: 2,
+                clock_ms: 1_700_000_000_000,
+                secret: 3,
+                full: None,
+                health: Some(HealthReport {
+                    suspects: Vec::new(),
+                    is_saturated: false,
+                    sync_us: Some(300_000),
+                    response: Some(LatencyComparison {
+                        node_us: 900,
+                        peers_us: 800,
+                    }),
+                    slowness: Some(Slowness {
+                        sync: LatencyComparison {
+                            node_us: 300_000,
+                            peers_us: 2_000,
+                        },
+                        response: None,
+                    }),
+                }),
                 disconnects: 0,
                 is_outvoted: false,
             }),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
-use quorate_protocol::{NodeStatus, Symptom, TrafficStats};
+use quorate_protocol::{NodeStatus, Slowness, Symptom, TrafficStats};
 use quorate_rocks::is_transient;
 use quorate_storage::Stats;
 
@@ -34,6 +34,8 @@ pub(super) struct HealthLog {
     disk_slow: bool,
     /// Why the node was unhealthy at the last check.
     symptom: Option<Symptom>,
+    /// Whether the node was slow at the last check.
+    is_slow: bool,
     /// The uptime at the last check, and how long the node's thread had been busy until then.
     busy: (Duration, Duration),
     /// The number of faults at the last check.
@@ -87,6 +89,17 @@ impl HealthLog {
         match symptom {
             Some(symptom) => tracing::warn!(node, "node unhealthy: {}", symptom.text()),
             None => tracing::info!(node, "node health restored"),
+        }
+    }
+
+    /// Logs once when the node becomes slow, and once when it recovers.
+    fn log_slowness(&mut self, node: &str, slowness: Option<Slowness>) {
+        if std::mem::replace(&mut self.is_slow, slowness.is_some()) == slowness.is_some() {
+            return;
+        }
+        match slowness {
+            Some(slowness) => tracing::warn!(node, "node is slow: {slowness}"),
+            None => tracing::info!(node, "node is no longer slow"),
         }
     }
 
@@ -215,6 +228,7 @@ impl Driver {
         self.health.log_full_disk(node, sample);
         self.health.log_slow_disk(node, stats.sync_time);
         self.health.log_symptom(node, symptom);
+        self.health.log_slowness(node, self.node.slowness());
         self.health.log_faults(node, uptime, &faults);
         self.check_lifecycle(uptime);
         let marker = &mut self.config.marker;

@@ -9,18 +9,22 @@
 //! - A suspected node is *avoided* as a coordinator, if the healthy nodes are a majority.
 //! - A suspected or full node is *degraded* for a vnode that has better owners.
 //! - A suspected node is *unhealthy* once its symptom persists. Only then is it reported.
+//! - Below these thresholds, a latency outlier is *slow* (`slowness`).
 //!
 //! *Invariant:* health changes only the order of preference, and rule A9. All other quorums,
 //! replication, permissions and maintenance depend on [`NodeContext::is_up`] alone.
 
+mod slowness;
+
 use std::time::Duration;
 
-use quorate_protocol::{HealthReport, RequestId, Suspicion, Symptom};
+use quorate_protocol::{HealthReport, LatencyComparison, RequestId, Suspicion, Symptom};
 use quorate_ring::NodeId;
 
 use crate::cluster::monitoring::FAR;
 use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
+use crate::context::health::slowness::{MovingMedian, SlownessDetector};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -151,6 +155,10 @@ pub(crate) struct PeerHealth {
     /// The delay of the last round's probe. `None` for nodes that are down, idle or in other
     /// regions.
     delay: Option<Duration>,
+    /// The values of `delay` in the last rounds.
+    delays: MovingMedian,
+    /// The peer's response time, compared with those of the other peers in the region.
+    pub(crate) response: Option<LatencyComparison>,
     /// Like `delay`, for monitored nodes in other regions.
     remote_delay: Option<Duration>,
     /// Whether the connection to the peer was lost in this round, other than by a planned shutdown.
@@ -179,9 +187,11 @@ impl PeerHealth {
         }
     }
 
-    /// Stores the peer's latest report. Returns whether its suspicions have changed.
+    /// Stores the peer's latest report. Returns whether its suspicions or its verdict on itself
+    /// have changed.
     pub(crate) fn on_report(&mut self, report: HealthReport, now: Time) -> bool {
-        let has_changed = report.suspects != self.report.suspects;
+        let has_changed = report.suspects != self.report.suspects
+            || report.slowness.is_some() != self.report.slowness.is_some();
         self.report = report;
         self.reported_at = now;
         has_changed
@@ -206,6 +216,9 @@ pub(crate) struct HealthMonitor {
     suspicion: Option<Suspicion>,
     suspected: SmallMap<NodeId, Suspicion>,
     avoided: Vec<NodeId>,
+    pub(crate) slowness: SlownessDetector,
+    /// The nodes that have announced that they are slow, possibly including this one.
+    slow: Vec<NodeId>,
 }
 
 impl HealthMonitor {
@@ -243,6 +256,8 @@ impl NodeContext {
             self.health.next_round_at = self.now.after(ROUND);
             self.check_syncs();
             self.check_peers();
+            self.compare_response_times();
+            self.check_slowness();
             self.count_health_votes();
         }
     }
@@ -358,18 +373,25 @@ impl NodeContext {
         HealthReport {
             suspects: all.filter_map(|(node, s)| Some((node.0, s?))).collect(),
             is_saturated: self.host_stats.is_saturated,
+            sync_us: Some(self.health.slowness.sync_time().as_micros() as u64),
+            response: None,
+            slowness: self.health.slowness.verdict(),
         }
     }
 
-    /// Decides which nodes are suspected and avoided. Call this when a report or a connection has
-    /// changed.
+    /// Decides which nodes are suspected, avoided and slow. Call this when a report or a connection
+    /// has changed.
     pub(crate) fn count_health_votes(&mut self) {
         let me = self.config.me;
         let own = self.health_report();
         let up = self.peers.iter().filter(|(_, peer)| peer.up);
         let reports = up.map(|(node, peer)| (*node, &peer.health.report));
         let mut votes: SmallMap<NodeId, SmallMap<NodeId, Suspicion>> = SmallMap::new();
+        self.health.slow.clear();
         for (voter, report) in reports.chain([(me, &own)]) {
+            if report.slowness.is_some() {
+                self.health.slow.push(voter);
+            }
             for (node, suspicion) in &report.suspects {
                 let node = NodeId(*node);
                 if node == me || self.peers.get(&node).is_some_and(|peer| peer.up) {
