@@ -390,7 +390,8 @@ pub struct SlowRequest {
     /// The nodes that responded, in response order, each with the time since the request was
     /// accepted.
     pub replicas: Vec<(NodeId, Duration)>,
-    /// The nodes that were contacted but had not responded when the request ended.
+    /// The nodes that were contacted but had not responded when the request ended. If it reached
+    /// its quorum, only those whose response was overdue.
     pub silent: Vec<NodeId>,
 }
 

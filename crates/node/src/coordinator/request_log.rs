@@ -7,6 +7,7 @@ use quorate_ring::NodeId;
 use crate::api::{LocalReplicaEvent, Output, SlowRequest};
 use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, RequestState};
+use crate::time::Time;
 
 impl Coordinator {
     /// Records a node's reply for the slow log and for tracing.
@@ -26,6 +27,22 @@ impl Coordinator {
         }
         if request_log.own_replica && from == cx.config.me {
             report_local_replica(cx, &state.request_cx, label);
+        }
+    }
+
+    /// Records the votes of a Paxos round as replies to a request, if the request is slow.
+    pub(crate) fn log_votes(
+        &mut self,
+        cx: &NodeContext,
+        id: RequestId,
+        votes: impl IntoIterator<Item = (NodeId, Time)>,
+    ) {
+        if let Some(threshold) = self.request_log.slower_than
+            && let Some(state) = self.requests.get_mut(&id)
+            && cx.now.since(state.request_cx.began) >= threshold
+        {
+            state.replies.extend(votes);
+            state.replies.sort_by_key(|(_, at)| *at);
         }
     }
 
@@ -61,10 +78,23 @@ impl Coordinator {
                     took,
                     forwarded: matches!(state.kind, RequestKind::Forward(_)),
                     replicas: replies.map(|(node, at)| (*node, at.since(began))).collect(),
-                    silent: unresponsive_nodes(state),
+                    silent: self.unresponsive_nodes(cx, state),
                 })
             }),
         )
+    }
+
+    /// The nodes with outstanding responses.
+    fn unresponsive_nodes(&self, cx: &NodeContext, state: &RequestState) -> Vec<NodeId> {
+        let mut contacted = match &state.kind {
+            RequestKind::Write(write) => write.contacted(),
+            RequestKind::Read(read) => read.contacted(),
+            RequestKind::Forward(forward) => forward.contacted(),
+            RequestKind::Consensus(state) => self.proposers.missing_voters(cx, state.vnode()),
+            _ => Vec::new(),
+        };
+        contacted.retain(|node| state.replies.iter().all(|(sender, _)| sender != node));
+        contacted
     }
 }
 
@@ -88,16 +118,13 @@ fn is_local_sync_pending(kind: &RequestKind, me: NodeId) -> bool {
     write.is_written() && write.stores_copy && !has_replied
 }
 
-/// The nodes with outstanding responses.
-fn unresponsive_nodes(state: &RequestState) -> Vec<NodeId> {
-    let mut contacted = match &state.kind {
-        RequestKind::Write(write) => write.contacted(),
-        RequestKind::Read(read) => read.contacted(),
-        RequestKind::Forward(forward) => forward.contacted(),
-        _ => Vec::new(),
-    };
-    contacted.retain(|node| state.replies.iter().all(|(sender, _)| sender != node));
-    contacted
+/// Whether a node is down, or has kept this node waiting for longer than usual.
+fn is_overdue(cx: &NodeContext, node: NodeId) -> bool {
+    let limits = &cx.config.limits;
+    match cx.peers.get(&node) {
+        Some(peer) => !peer.up || peer.stats.is_unresponsive(cx.now, limits),
+        None => cx.replica.disk_lag(cx.now) >= limits.hedge_delay_max,
+    }
 }
 
 /// The slow log entry of a completed request. Empty unless the request was slow.
@@ -108,6 +135,11 @@ impl SlowLogEntry {
     pub(crate) fn report(self, response: &Response, cx: &mut NodeContext) {
         if let Some(mut slow) = self.0 {
             slow.outcome = response.name();
+            // A request that has reached its quorum does not wait for the remaining replicas, which
+            // may be only slightly later.
+            if !matches!(response, Response::QuorumTimeout(_)) {
+                slow.silent.retain(|node| is_overdue(cx, *node));
+            }
             cx.output(Output::SlowRequest(slow));
         }
     }

@@ -54,7 +54,12 @@ impl Coordinator {
         let response = match &state.kind {
             RequestKind::Write(write) => write.quorum_failure(failure),
             RequestKind::Read(read) => read.quorum_failure(failure),
-            RequestKind::Consensus(consensus) => consensus.quorum_failure(failure),
+            RequestKind::Consensus(consensus) => {
+                let votes = self.proposers.votes(consensus.vnode());
+                let response = consensus.quorum_failure(failure, votes.len() as u32);
+                self.log_votes(cx, id, votes);
+                response
+            }
             RequestKind::Forward(forward) => forward.quorum_failure(failure),
             RequestKind::Change(change) => change.quorum_failure(failure),
             RequestKind::List(list) => list.quorum_failure(failure),

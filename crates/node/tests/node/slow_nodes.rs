@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use quorate_node::Limits;
+use quorate_node::{Limits, RequestLogConfig};
 use quorate_protocol::{BucketKind, Condition, Request};
 use quorate_report::{Overview, WarningCode};
+use quorate_ring::NodeId;
 
 use crate::harness::*;
 
@@ -242,4 +243,48 @@ fn a_slow_node_still_votes_and_serves_if_no_other_primary_can() {
 
     t.c.disconnect(third);
     t.time(second, put(KEY, "v"));
+}
+
+fn log_requests_slower_than(c: &mut Cluster, threshold: Duration) {
+    for node in &mut c.nodes {
+        node.set_request_log(RequestLogConfig {
+            slower_than: Some(threshold),
+            ..RequestLogConfig::default()
+        });
+    }
+}
+
+#[test]
+fn the_slow_log_of_a_linearizable_put_names_the_last_vote_and_no_healthy_replica() {
+    let (mut t, [owner, ..]) = cluster(3);
+    log_requests_slower_than(&mut t.c, 500 * MS);
+    t.hosts[owner].sync_time = 300 * MS;
+    t.time(owner, put(KEY, "v"));
+    let (_, slow) = &t.c.slow[0];
+    assert_eq!(slow.silent, []);
+    assert_eq!(slow.replicas.len(), 3);
+    assert_eq!(slow.replicas[2], (NodeId(owner as u64), slow.took));
+}
+
+#[test]
+fn a_linearizable_timeout_counts_the_votes_and_names_the_missing_one() {
+    let (t, [owner, ..]) = cluster(3);
+    let mut c = t.c;
+    log_requests_slower_than(&mut c, 50 * MS);
+    let caller = c.submit_within(owner, 100, put(KEY, "v"));
+    c.run_without_disk(200 * MS, owner);
+    let timeout = c.timeout(caller);
+    assert_eq!((timeout.needed, timeout.responded), (3, 2));
+    assert_eq!(c.slow[0].1.silent, [NodeId(owner as u64)]);
+}
+
+#[test]
+fn the_slow_log_does_not_accuse_a_replica_that_is_just_behind_the_quorum() {
+    let mut c = Cluster::of(3);
+    let [first, second, _] = c.primaries(KEY);
+    log_requests_slower_than(&mut c, Duration::ZERO);
+    c.submit(first, put(KEY, "v"));
+    c.sync(first);
+    c.replicate(first, second);
+    assert_eq!(c.slow[0].1.silent, []);
 }

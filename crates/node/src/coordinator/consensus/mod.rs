@@ -27,6 +27,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::consensus::leases::LeaseTable;
 use crate::coordinator::consensus::proposer::Proposer;
 use crate::coordinator::consensus::request::ConsensusState;
+use crate::coordinator::consensus::round::Round;
 use crate::time::Time;
 
 /// This node's Multi-Paxos proposers, one per linearizable vnode.
@@ -50,6 +51,18 @@ impl ProposerTable {
     /// Whether a reply with this id belongs to a round in flight.
     pub(crate) fn awaits(&self, id: RequestId) -> bool {
         self.rounds.contains_key(&id)
+    }
+
+    /// The acceptors that have voted for a vnode's round in flight, and when.
+    pub(crate) fn votes(&self, vnode: VnodeId) -> Vec<(NodeId, Time)> {
+        let round = self.all.get(&vnode).and_then(|proposer| proposer.round());
+        round.into_iter().flat_map(Round::votes).collect()
+    }
+
+    /// The acceptors whose votes a vnode's round in flight lacks.
+    pub(crate) fn missing_voters(&self, cx: &NodeContext, vnode: VnodeId) -> Vec<NodeId> {
+        let round = self.all.get(&vnode).and_then(|proposer| proposer.round());
+        round.map_or_else(Vec::new, |round| round.missing_voters(cx))
     }
 
     /// Passes the reply of an acceptor to its round.

@@ -86,6 +86,10 @@ impl Proposer {
         self.term.as_ref().map(Term::id)
     }
 
+    pub(super) fn round(&self) -> Option<&Round> {
+        self.round.as_ref()
+    }
+
     pub(super) fn round_id(&self) -> Option<RequestId> {
         self.round.as_ref().map(Round::id)
     }

@@ -68,12 +68,15 @@ impl ConsensusState {
         }
     }
 
-    /// Builds the response for a request that did not reach a Paxos majority (rule L10).
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
+    /// Builds the response for a request that did not reach a Paxos majority (rule L10). `votes` is
+    /// the number of votes for the round that it was waiting for.
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure, votes: u32) -> Response {
         let target = &self.targets[0];
         let replicas = target.policy.placement.readers(target.vnode.partition);
         Response::QuorumTimeout(QuorumTimeout {
-            needed: replicas.len() as u32 / 2 + 1,
+            // A majority is not enough if it lacks the owner, or during a layout change.
+            needed: votes.max(replicas.len() as u32 / 2) + 1,
+            responded: votes,
             rejected_for: self.rejected_for,
             ..QuorumTimeout::no_response(failure == QuorumFailure::TimedOut, self.is_logged())
         })
@@ -83,7 +86,7 @@ impl ConsensusState {
         matches!(self.outcome, Some(ExecutionResult::Write { is_logged, .. }) if is_logged)
     }
 
-    pub(super) fn vnode(&self) -> VnodeId {
+    pub(crate) fn vnode(&self) -> VnodeId {
         self.targets[0].vnode
     }
 }
@@ -206,7 +209,7 @@ impl Coordinator {
             return false;
         };
         if state.is_logged() {
-            let response = state.quorum_failure(QuorumFailure::Unreachable);
+            let response = state.quorum_failure(QuorumFailure::Unreachable, 0);
             self.finish(cx, id, response);
             return false;
         }
@@ -265,6 +268,7 @@ impl Coordinator {
         match state.and_then(|state| state.outcome.take()) {
             None => {}
             Some(ExecutionResult::Response(response)) => {
+                self.log_votes(cx, id, round.votes());
                 if let Response::Rejected(Rejection::ConditionFailed(_)) = response {
                     cx.emit(Event::ConditionFailed);
                 }
@@ -280,6 +284,7 @@ impl Coordinator {
                 }
                 let request = self.remove_request(cx, id).expect("it had an outcome");
                 self.insert(id, request.request_cx, RequestKind::Write(*state));
+                self.log_votes(cx, id, round.votes());
                 self.advance_write(cx, id);
                 self.retarget_write(cx, id);
             }

@@ -286,11 +286,17 @@ impl Round {
         );
     }
 
+    /// The acceptors that have not voted for the round.
+    pub(super) fn missing_voters(&self, cx: &NodeContext) -> Vec<NodeId> {
+        let mut nodes = cx.primaries(self.request.vnode);
+        nodes.retain(|node| !self.votes.contains_key(node));
+        nodes
+    }
+
     fn describe_missing_votes(&self, cx: &NodeContext) -> String {
-        let missing: Vec<String> = cx
-            .primaries(self.request.vnode)
+        let missing: Vec<String> = self
+            .missing_voters(cx)
             .into_iter()
-            .filter(|node| !self.votes.contains_key(node))
             .map(|node| {
                 let reason = if node == cx.config.me {
                     "waiting for disk"
