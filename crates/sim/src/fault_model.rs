@@ -44,6 +44,8 @@ pub(crate) struct FaultModel {
     pub(crate) hanging_disk: Option<usize>,
     /// The node whose incoming messages are all delayed by [`SLOW_NODE_US`].
     pub(crate) slow_node: Option<usize>,
+    /// The node that is a latency outlier, but too fast to be unhealthy.
+    pub(crate) outlier: Option<(usize, Outlier)>,
     /// Chance that a disk sync fails. The node then acknowledges no more writes.
     pub(crate) sync_failure: f64,
     /// Maximum time that a request waits for disk reads, in microseconds.
@@ -63,6 +65,16 @@ pub(crate) const SLOW_RECORDS_US: u64 = 6_000_000;
 
 /// The latency towards a node with a slow link, in microseconds.
 const SLOW_NODE_US: u64 = 1_600_000;
+
+/// What takes [`OUTLIER_US`] at a latency outlier.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Outlier {
+    Syncs,
+    IncomingMessages,
+}
+
+/// The latency of an [`Outlier`], in microseconds.
+pub(crate) const OUTLIER_US: u64 = 150_000;
 
 /// Maximum delay of a late merge, in microseconds.
 pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;
@@ -135,6 +147,7 @@ impl FaultModel {
             gray_node: None,
             hanging_disk: None,
             slow_node: None,
+            outlier: None,
             sync_failure: 0.0,
             parked_us_max: 0,
             os_durability: false,
@@ -162,12 +175,18 @@ impl FaultModel {
         if self.slow_node == Some(to) {
             return SLOW_NODE_US;
         }
+        if self.outlier == Some((to, Outlier::IncomingMessages)) {
+            return OUTLIER_US;
+        }
         u64::from(self.gray_node == Some(to) && self.straggler > 0.0) * 600_000
     }
 
     /// Returns a node's minimum disk sync duration, in microseconds. If the run has sync stalls but
     /// no delayed messages, every sync of the node with the gray failure stalls.
     pub(crate) fn sync_us_min(&self, node: usize) -> u64 {
+        if self.outlier == Some((node, Outlier::Syncs)) {
+            return OUTLIER_US;
+        }
         let stalls = self.straggler == 0.0 && self.sync_stall > 0.0;
         u64::from(self.gray_node == Some(node) && stalls) * 3_000_000
     }

@@ -1,12 +1,14 @@
-//! A gray failure: one node gets hanging syncs, a full disk, a slow or cut link, or a fast clock.
+//! A gray failure: one node gets hanging syncs, a full disk, a slow or cut link, or a fast clock,
+//! or becomes a latency outlier.
 
-use Degradation::{CutLink, FastClock, FullDisk, HangingSyncs, SlowLink};
-use quorate_ring::{Layout, NodeSpec};
+use Degradation::{CutLink, FastClock, FullDisk, HangingSyncs, Slow, SlowLink};
+use quorate_ring::{Keyspace, Layout, NodeSpec, Partition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 
 use super::SCRIPT_START_US;
+use crate::fault_model::Outlier;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 
@@ -20,6 +22,7 @@ enum Degradation {
     SlowLink,
     FastClock,
     CutLink,
+    Slow(Outlier),
 }
 
 pub(crate) struct DegradedNode {
@@ -34,15 +37,36 @@ impl DegradedNode {
         let home = layout.regions().next();
         let weight = |node: &NodeSpec| if Some(&*node.region) == home { 8 } else { 1 };
         let victim = layout.nodes().choose_weighted(rng, weight);
+        let mut faults = [HangingSyncs, FullDisk, SlowLink, FastClock, CutLink];
+        // A latency outlier needs peers in its region.
+        if layout.regions().count() == 1 && seed / 20 % 2 == 1 {
+            faults[..2].fill(Slow(Outlier::Syncs));
+            faults[2] = Slow(Outlier::IncomingMessages);
+        }
+        let fault = faults[(seed / 4 % 5) as usize];
+        let victim = if let Slow(_) = fault {
+            // Only an owner has to step aside.
+            let keyspace = Keyspace::new(3, None).expect("a valid keyspace");
+            layout.preference(Partition(0), &keyspace).primaries[0]
+        } else {
+            victim.expect("a layout has nodes").id
+        };
         DegradedNode {
-            victim: victim.expect("a layout has nodes").id.0 as usize,
-            fault: [HangingSyncs, FullDisk, SlowLink, FastClock, CutLink][(seed / 4 % 5) as usize],
+            victim: victim.0 as usize,
+            fault,
             region_delay_us: [5_000, 60_000][rng.random_range(0..2)],
         }
     }
 
     pub(crate) fn victim(&self) -> usize {
         self.victim
+    }
+
+    /// In every other run with slow syncs, the node that acts like version 0.2: it ignores that the
+    /// victim is slow.
+    pub(crate) fn old_node(&self, seed: u64, layout: &Layout) -> Option<usize> {
+        let has_old_node = self.fault == Slow(Outlier::Syncs) && (seed / 4).is_multiple_of(2);
+        has_old_node.then(|| (self.victim + 1) % layout.nodes().len())
     }
 
     fn inject(&self, world: &mut World) {
@@ -58,6 +82,10 @@ impl DegradedNode {
             Degradation::SlowLink => {
                 world.faults.slow_node = Some(self.victim);
                 "slow node"
+            }
+            Degradation::Slow(outlier) => {
+                world.faults.outlier = Some((self.victim, outlier));
+                "latency outlier"
             }
             Degradation::FastClock => {
                 world.set_clock_jump(self.victim, CLOCK_ERROR_MS);
@@ -79,6 +107,11 @@ impl Fault for DegradedNode {
     fn prepare(&mut self, world: &mut World) {
         world.faults.region_delay_us = self.region_delay_us;
         world.scope.is_calm = false;
+        if let Slow(_) = self.fault {
+            // A put that does not wait for the victim must be clearly faster than one that does.
+            world.faults.delay_us_max = world.faults.delay_us_max.min(2_000);
+            world.faults.sync_us_max = world.faults.sync_us_max.min(5_000);
+        }
     }
 
     fn start(&mut self, world: &mut World) {

@@ -302,7 +302,7 @@ impl Profile {
         ..Profile::LINEARIZABLE.without_alterations()
     };
     /// Linearizable buckets, while one node has hanging syncs, a full disk, a slow or cut link, or
-    /// a temporarily fast clock.
+    /// a temporarily fast clock, or is a latency outlier.
     pub const LINEARIZABLE_DEGRADED: Profile = Profile {
         name: "linearizable-degraded",
         faults: false,

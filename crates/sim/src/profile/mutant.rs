@@ -225,6 +225,12 @@ pub enum Mutant {
     /// Commit reports omit suspected peers and full disks, so a degraded replica remains the write
     /// owner.
     HideDegradation,
+    /// Commit reports omit that their sender is slow, so it remains the linearizable owner.
+    HideSlowness,
+    /// Commit reports omit the receiver's response time, so only a slow disk makes a node slow.
+    HideResponseTimes,
+    /// A slow node serves the requests of nodes that do not know that it is slow.
+    ServeWhileSlow,
     /// Replies to commit reports confirm any clock, so a replica with a skewed clock remains the
     /// write owner (against rule L13).
     HideOwnerSkew,
@@ -398,9 +404,12 @@ impl Mutant {
             | Mutant::TrimsEarly => Profile::LINEARIZABLE.without_alterations(),
             Mutant::UnconfirmedRead => Profile::LINEARIZABLE_CUTS,
             Mutant::RowNotCopied | Mutant::UnfencedVote => Profile::LINEARIZABLE_MOVES,
-            Mutant::HideDegradation | Mutant::HideOwnerSkew | Mutant::IgnoreDuelBackoff => {
-                Profile::LINEARIZABLE_DEGRADED
-            }
+            Mutant::HideDegradation
+            | Mutant::HideSlowness
+            | Mutant::HideResponseTimes
+            | Mutant::ServeWhileSlow
+            | Mutant::HideOwnerSkew
+            | Mutant::IgnoreDuelBackoff => Profile::LINEARIZABLE_DEGRADED,
             _ => Profile::SHORT,
         }
     }

@@ -2,21 +2,23 @@
 //!
 //! Clients of the other nodes create keys with a condition and an absolute expiry time, in a
 //! linearizable bucket and in an eventually consistent one. From ten seconds after the start of the
-//! fault, each of these puts must succeed, and its value must not count as expired.
+//! fault, each of these puts must succeed, and its value must not count as expired. If the node is
+//! a latency outlier, linearizable puts must not wait for it.
 //!
 //! Before the fault, a client stores a linearizable value with a TTL, takes a lock, and dies. The
 //! value must not expire early, and a rival must get the lock while the fault lasts.
 
 use quorate_protocol::{
     Action, Condition, Consistency, ExpirySpec, Get, KeyResponse, KeyWrite, LockClient,
-    LockOperation, LockOutcome, NewValue, Options, PropertyChanges, Rejection, Request, Response,
-    Value,
+    LockOperation, LockOutcome, MaintenanceRequest, Message, NewValue, Options, PropertyChanges,
+    Rejection, ReplicaRequest, Request, Response, Value,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::Log;
 use crate::clients::TIMEOUT_MS_MAX;
+use crate::fault_model::OUTLIER_US;
 use crate::requests::{set_bucket, write_one};
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Observation, SyncPoint, Workload};
@@ -39,6 +41,8 @@ const FAULT: usize = 40;
 const CORRECTION: usize = FAULT + 30;
 /// The script step from which puts must succeed again.
 const RECOVERED: usize = FAULT + 100;
+/// The script step from which linearizable puts must not wait for a latency outlier.
+const FAST: usize = RECOVERED + 25;
 /// The script step at which the clients stop.
 const END: usize = RECOVERED + 40;
 /// The TTL of the values. It is half the error of the fast clock, so they look expired to that
@@ -64,15 +68,18 @@ pub(crate) struct RecoveryWorkload {
     log: Log<Op>,
     /// The degraded node, which the clients do not contact.
     victim: usize,
+    /// The node that neither sends nor reads the health fields that version 0.2 lacks.
+    old_node: Option<usize>,
     duel_failures: u32,
     rival_has_lock: bool,
     has_ended: bool,
 }
 
 impl RecoveryWorkload {
-    pub(crate) fn new(rng: ChaCha12Rng, victim: usize) -> Self {
+    pub(crate) fn new(rng: ChaCha12Rng, victim: usize, old_node: Option<usize>) -> Self {
         RecoveryWorkload {
             victim,
+            old_node,
             log: Log::new(CALLERS),
             duel_failures: 0,
             rival_has_lock: false,
@@ -232,6 +239,18 @@ impl Workload for RecoveryWorkload {
                 return;
             }
         }
+        if world.faults.outlier.is_some()
+            && !world.healing
+            && matches!(sent.op, Op::Put { .. })
+            && sent.key.starts_with(BUCKETS[1])
+            && sent.start >= FAST as u64 * STEP_US
+            && world.now - sent.start >= OUTLIER_US
+        {
+            world.violations.push(format!(
+                "{sent:?} at node {node} waits for the slow node {}",
+                self.victim
+            ));
+        }
         match (sent.op, response.into_key_response()) {
             (_, Ok(KeyResponse::Found(_))) => world.count(REQUESTS_SUCCEEDED),
             (Op::Put { must_succeed: true }, result) | (Op::Get, result @ Ok(_)) => {
@@ -241,6 +260,18 @@ impl Workload for RecoveryWorkload {
                 ));
             }
             _ => {}
+        }
+    }
+
+    fn on_delivery(&mut self, _: &mut World, from: usize, to: usize, message: &mut Message) {
+        if self.old_node.is_some_and(|old| old == from || old == to)
+            && let Message::Replica(_, _, ReplicaRequest::Maintenance(request)) = message
+            && let MaintenanceRequest::CommitReport(report) = &mut **request
+            && let Some(health) = &mut report.health
+        {
+            health.sync_us = None;
+            health.response = None;
+            health.slowness = None;
         }
     }
 

@@ -374,6 +374,9 @@ impl Mutator {
             (Some(Mutant::IgnoreDuelBackoff), Message::Request(_, header, _)) => {
                 header.is_last_resort |= world.fault_log.clocks_jumped.is_empty();
             }
+            (Some(Mutant::ServeWhileSlow), Message::Request(_, header, _)) => {
+                header.is_last_resort |= world.faults.outlier.is_some();
+            }
             (Some(mutant), Message::Reply(_, reply)) => mutate_reply(world, mutant, to, reply),
             _ => {}
         }
@@ -418,6 +421,20 @@ impl Mutator {
                 if let MaintenanceRequest::CommitReport(report) = &mut **message {
                     report.health = None;
                     report.full = None;
+                }
+            }
+            (
+                Mutant::HideSlowness | Mutant::HideResponseTimes,
+                ReplicaRequest::Maintenance(message),
+            ) => {
+                if let MaintenanceRequest::CommitReport(report) = &mut **message
+                    && let Some(health) = &mut report.health
+                {
+                    if mutant == Mutant::HideSlowness {
+                        health.slowness = None;
+                    } else {
+                        health.response = None;
+                    }
                 }
             }
             (Mutant::MissFirstTtl, ReplicaRequest::Read(read)) => read.record_if_ttl = None,

@@ -480,6 +480,14 @@ impl World {
         if let Some(symptom) = self.cluster.hosts[i].node.as_ref().and_then(Node::symptom) {
             self.count(symptom.text());
         }
+        if self.cluster.hosts[i]
+            .node
+            .as_ref()
+            .and_then(Node::slowness)
+            .is_some()
+        {
+            self.count("node is slow");
+        }
     }
 
     pub(super) fn send_host_stats_to_all(&mut self) {

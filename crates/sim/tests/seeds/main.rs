@@ -473,6 +473,7 @@ fn conditional_puts_succeed_with_a_degraded_replica_and_after_a_wrong_clock() {
         Symptom::SlowLink.text(),
         Symptom::SyncsHang.text(),
         "fast clock",
+        "node is slow",
         "ProposerBackedOff",
     ];
     first_seeds_hold(40, &Profile::LINEARIZABLE_DEGRADED, &sometimes);

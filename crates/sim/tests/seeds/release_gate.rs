@@ -107,6 +107,9 @@ test_mutants! {
     ShortenLeases
     ProlongLeases
     HideDegradation
+    HideSlowness
+    HideResponseTimes
+    ServeWhileSlow
     HideOwnerSkew
     UseOwnClock
     TrustStaleSamples
@@ -155,8 +158,10 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         AllowImpossibleQuorum | CacheRejectedMerge => 13,
         BootstrapNothing => 15,
         TakeOldWrites => 17,
-        PurgeEarly => 24,
+        HideSlowness => 20,
+        PurgeEarly | ServeWhileSlow => 24,
         HideRemovals => 27,
+        HideResponseTimes => 28,
         ListOne => 32,
         CountInitialReplicas => 36,
         SkipHintFlush => 40,
