@@ -4,7 +4,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::event::{Event, EventSender, HostSample};
 use crate::config::DiskReserve;
@@ -15,6 +15,10 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Only one in this many measurements is reported, plus the first that finds the disk nearly full.
 const SAMPLES_PER_REPORT: u32 = 10;
+
+/// A measurement is also reported if the last report is this old. A process that is often paused
+/// takes few measurements, and its status would otherwise show a clock that is seconds behind.
+const REPORT_AGE_MAX: Duration = Duration::from_millis(1_500);
 
 /// Returns the disk usage of a directory tree, as `du` counts it. Skips unreadable entries, because
 /// compactions may delete files concurrently.
@@ -51,6 +55,7 @@ pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, event
     let mut interval = tokio::time::interval(SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut was_full = false;
+    let mut reported_at = Instant::now();
     // A large node has thousands of files, so their sizes are summed on another thread, without
     // delaying the reports.
     let mut measuring = tokio::task::JoinSet::new();
@@ -64,7 +69,9 @@ pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, event
             measuring.spawn_blocking(move || used_bytes(&dir));
         }
         let sample = measure(&dir, reserve, used);
-        if count == 0 || (sample.is_nearly_full() && !was_full) {
+        let is_due = count == 0 || reported_at.elapsed() >= REPORT_AGE_MAX;
+        if is_due || (sample.is_nearly_full() && !was_full) {
+            reported_at = Instant::now();
             was_full = sample.is_nearly_full();
             events.push(Event::HostSample(sample));
         }
