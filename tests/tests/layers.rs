@@ -129,7 +129,7 @@ fn protocol_imports_follow_the_layers() {
     let layers = &[
         "backoff codec fair_queue flow node_set lifecycle principal keyspaces revocations",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
-         lock regions repair top trace value",
+         latency lock regions repair top trace value",
         "bucket_group key_change",
         "consensus",
         "coverage explanation openapi options quorum_timeout",

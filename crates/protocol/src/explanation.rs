@@ -12,6 +12,7 @@ use crate::bucket_group::BucketGroup;
 use crate::certificate_times::CertificateValidity;
 use crate::health::Slowness;
 use crate::keyspaces::KeyspaceStatus;
+use crate::latency::LatencyStats;
 use crate::overload::{OverloadStatus, ThrottledClient};
 use crate::redis_traffic::RedisTraffic;
 use crate::regions::RegionLink;
@@ -262,6 +263,8 @@ pub struct NodeStatus {
     pub corrupt_files: Option<Vec<String>>,
     /// The node's latencies, if it is a latency outlier in its region.
     pub slowness: Option<Slowness>,
+    /// Recent disk, event loop and network measurements. `None` just after startup, and from 0.2.
+    pub latency: Option<LatencyStats>,
 }
 
 /// The keys of one bucket whose counter totals are near their size limit.

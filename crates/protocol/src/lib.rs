@@ -25,6 +25,7 @@ mod health;
 mod ids;
 mod key_change;
 mod keyspaces;
+mod latency;
 mod layouts;
 mod lifecycle;
 mod listing;
@@ -94,6 +95,7 @@ pub use key_change::{KeyChange, MissingDependencies};
 pub use keyspaces::{
     KEYSPACES_MAX, KeyspacePurgeStage, KeyspaceStatus, LIMITED_KEYSPACES_MAX, NamedKeyspace,
 };
+pub use latency::{LatencyStats, PeerLinkStats};
 pub use layouts::{
     ApplyLayoutRequest, Ballot, BootstrapThrottle, LayoutChange, LayoutChangeSummary,
     LayoutHistoryEntry, LayoutId, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary,

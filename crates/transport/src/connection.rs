@@ -353,6 +353,29 @@ impl fmt::Debug for DatagramReceiver {
     }
 }
 
+/// The packets that one side of a connection has sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PacketCounts {
+    /// All packets, including those with only acknowledgements.
+    pub sent: u64,
+    /// The packets that QUIC has declared lost, except MTU probes.
+    pub lost: u64,
+    /// How often QUIC has detected congestion. Packets that are lost together cause one event.
+    pub congestion_events: u64,
+}
+
+impl PacketCounts {
+    /// Returns the increase since an earlier reading of the same connection.
+    #[must_use]
+    pub fn since(self, earlier: PacketCounts) -> PacketCounts {
+        PacketCounts {
+            sent: self.sent - earlier.sent,
+            lost: self.lost - earlier.lost,
+            congestion_events: self.congestion_events - earlier.congestion_events,
+        }
+    }
+}
+
 /// The sending half. It is cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct Sender {
@@ -527,6 +550,17 @@ impl Sender {
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {
         self.link.quic.stats().udp_tx.bytes
+    }
+
+    /// The numbers of sent and lost packets since the connection was opened.
+    #[must_use]
+    pub fn packet_counts(&self) -> PacketCounts {
+        let path = self.link.quic.stats().path;
+        PacketCounts {
+            sent: path.sent_packets,
+            lost: path.lost_packets,
+            congestion_events: path.congestion_events,
+        }
     }
 
     /// Whether the connection has ended. `send` then returns `Closed`.

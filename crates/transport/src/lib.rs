@@ -125,7 +125,9 @@ pub use background::Priority;
 pub use budget::{Budget, BufferKind, Reservation};
 #[cfg(feature = "ca")]
 pub use ca::{CaError, CertificateAuthority, IssuedCertificate, PendingKey};
-pub use connection::{CloseReason, Connection, DatagramError, DatagramReceiver, Receiver, Sender};
+pub use connection::{
+    CloseReason, Connection, DatagramError, DatagramReceiver, PacketCounts, Receiver, Sender,
+};
 pub use dial::DialError;
 pub use endpoint::{BindError, Endpoint, RenewError};
 pub use find::DiscoveryError;

@@ -157,6 +157,7 @@ impl Node {
             certificate: self.cx.host_stats.certificate,
             regions: self.region_links(),
             traffic: self.cx.host_stats.traffic.clone(),
+            latency: self.cx.host_stats.latency.clone(),
             backup: self.cx.host_stats.backup.clone(),
             largest_partition: self.largest_partition(),
             revoked_peers: self.cx.host_stats.revoked_peers.clone(),

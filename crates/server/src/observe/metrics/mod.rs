@@ -66,6 +66,8 @@ pub(crate) struct Metrics {
     pub(crate) warnings: warnings::Warnings,
     pub(crate) notify: notify::Notifications,
     pub(crate) notify_rejections: notify::Rejections,
+    /// The counters of the storage engine.
+    pub(crate) storage: Arc<Counters>,
     /// The request counters by operation and outcome, looked up in advance so that counting needs
     /// no label lookup.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
@@ -119,6 +121,7 @@ impl Metrics {
             warnings: warnings::Warnings::new(&mut registry),
             notify: notify::Notifications::register(&mut registry),
             notify_rejections: notify::Rejections::register(&mut registry),
+            storage: Arc::clone(storage),
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),

@@ -32,7 +32,8 @@ metrics! {
         background_share_percent: Gauge,
             "Share of event loop time available to background work under load";
         event_loop_lag_seconds: DurationHistogram,
-            "Event loop lag";
+            "Delay of a timer on the event loop, sampled about five times per second; includes \
+             process pauses and waits for a CPU";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
         rejected: LabelledMetric<Counter>,

@@ -199,6 +199,7 @@ impl Driver {
                 redis: serves_redis.then(|| self.metrics.recent_redis_traffic()),
                 ..self.metrics.recent_traffic()
             },
+            latency: self.measure_latency(uptime),
             backup,
             failed_colocated_nodes,
             revoked_peers: self.revoked_peers(),

@@ -59,6 +59,7 @@ mod connections;
 mod decommission;
 mod health;
 mod incoming;
+mod latency;
 mod lifecycle;
 mod liveness;
 mod new_layouts;
@@ -80,6 +81,7 @@ mod warnings;
 use connections::Connections;
 use decommission::DecommissionState;
 use health::HealthLog;
+use latency::{LagProbe, LatencyWindow};
 use lifecycle::LifecycleLog;
 use liveness::LivenessMonitor;
 use notify::ForwardedRequests;
@@ -229,6 +231,8 @@ pub(crate) struct Driver {
     processes: PeerProcessTable,
     same_host: SameHostDetector,
     traffic: TrafficMeter,
+    lag_probe: LagProbe,
+    latency: LatencyWindow,
     /// Whether a stop was requested. Before draining, the node lets subscribers poll their last
     /// messages.
     is_stopping: bool,
@@ -293,6 +297,8 @@ impl Driver {
             warnings: PeerWarnings::default(),
             processes: PeerProcessTable::default(),
             traffic: TrafficMeter::default(),
+            lag_probe: LagProbe::new(Instant::now()),
+            latency: LatencyWindow::default(),
             stop_deadline: None,
             is_reopening: false,
             metrics,
@@ -356,6 +362,10 @@ impl Driver {
             if since_last_iteration > self.max_tolerated_silence() + HEARTBEAT {
                 self.on_process_stall(since_last_iteration);
             }
+            if let Some(lag) = self.lag_probe.poll(began) {
+                let histogram = &self.metrics.work.event_loop_lag_seconds;
+                histogram.0.record_duration(lag);
+            }
             self.check_wall_clock(began);
             self.unhandled.extend(batch.drain(..));
             let arrived = self.unhandled.iter().find_map(Event::arrival_time);
@@ -381,13 +391,10 @@ impl Driver {
             }
             self.admit_pending_requests();
             let background_time = BACKGROUND_TIME_MIN.max(began.elapsed() / 2);
-            let mut yielded = Duration::ZERO;
             if arrived.is_some() && self.is_due() {
                 // Let the connections send first, so that no message waits for background work.
                 self.process_pending_work();
-                let yielded_at = Instant::now();
                 tokio::task::yield_now().await;
-                yielded = yielded_at.elapsed();
             }
             self.run_due_timers(background_time);
             self.process_pending_work();
@@ -403,9 +410,6 @@ impl Driver {
             }
             let work = &self.metrics.work;
             work.requests_in_flight.report(self.node.in_flight());
-            work.event_loop_lag_seconds
-                .0
-                .record_duration(began.elapsed() - yielded);
             if let Some(delay) = arrived.map(|arrival| arrival.elapsed()) {
                 work.queueing_delay_seconds.0.record_duration(delay);
                 self.node.note_queueing_delay(delay);
@@ -499,7 +503,8 @@ impl Driver {
             .map(|at| self.origin + Duration::from_micros(at.0));
         let heartbeat = self.liveness.check_at().min(Instant::now() + HEARTBEAT);
         let deferred = self.deferred.iter().map(|(_, until, _)| *until).min();
-        let wake_times = [next_wake, self.stop_deadline, deferred]
+        let lag_probe = Some(self.lag_probe.due_at());
+        let wake_times = [next_wake, self.stop_deadline, deferred, lag_probe]
             .into_iter()
             .flatten();
         let next_wake = tokio::time::Instant::from_std(wake_times.fold(heartbeat, Instant::min));

@@ -139,6 +139,7 @@ fn node_status() -> NodeStatus {
         cluster_settings: [(text("max_siblings"), text("64"))].into(),
         same_host_peers: None,
         slowness: None,
+        latency: None,
         superseded: Vec::new(),
         traffic: TrafficStats {
             seconds: 10,

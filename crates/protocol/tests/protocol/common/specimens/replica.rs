@@ -152,6 +152,24 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
             })),
         ),
         (
+            "status-latency",
+            ReplicaReply::Status(Box::new(NodeStatus {
+                latency: Some(quorate_protocol::LatencyStats {
+                    sync_us: Some(2_000),
+                    event_loop_lag_us: 1_100,
+                    cpu_percent: 40,
+                    links: vec![quorate_protocol::PeerLinkStats {
+                        peer: 2,
+                        sent: 1_000,
+                        lost: 50,
+                        round_trip_us: Some(300),
+                        connects: 1,
+                    }],
+                }),
+                ..node_status()
+            })),
+        ),
+        (
             "status-corrupt-files",
             ReplicaReply::Status(Box::new(NodeStatus {
                 corrupt_files: Some(vec!["000012.sst".to_owned()]),
