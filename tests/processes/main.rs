@@ -45,6 +45,7 @@ mod grown;
 mod hanging_syncs;
 mod idle_peers;
 mod isolated_status;
+mod latency;
 mod lifecycle;
 mod linearizable;
 mod locks;

@@ -146,7 +146,7 @@ fn protocol_imports_follow_the_layers() {
 #[test]
 fn report_imports_follow_the_layers() {
     let layers = &[
-        "addresses alteration fixtures machines moves nodes warning",
+        "addresses alteration fixtures latency machines moves nodes warning",
         "availability keyspace_purge regions staged stalls",
         "health progress",
         "overview",

@@ -7,6 +7,8 @@ use quorate_protocol::{
 use quorate_ring::{NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
+use crate::latency::NodeLatency;
+
 /// Whether a node can serve requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -62,6 +64,10 @@ pub struct NodeOverview {
     pub reason: Option<String>,
     /// Fraction of all replicas assigned to this node, from 0 to 1.
     pub ownership: f64,
+    /// Disk, event loop and network figures. Absent if the node did not respond, has just started,
+    /// or runs version 0.2.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub latency: Option<NodeLatency>,
     /// Reported status. Absent if the node did not respond.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(schema_with = reported_schema))]
@@ -89,6 +95,7 @@ impl NodeOverview {
             },
             reason: reported.and_then(|reported| reported.not_ready.clone()),
             ownership: 0.0,
+            latency: None,
             reported: reported.map(ReportedStatus::from_node_status),
         }
     }

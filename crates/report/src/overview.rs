@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::addresses::host_of;
 use crate::availability::Availability;
+use crate::latency::NodeLatency;
 use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState};
 use crate::regions::{self, RegionOverview};
@@ -79,6 +80,7 @@ impl Overview {
                 let own = load.get(&spec.id).copied().unwrap_or(0);
                 let mut node = NodeOverview::new(spec, reported);
                 node.ownership = f64::from(own) / f64::from(replicas.max(1));
+                node.latency = reported.and_then(|it| NodeLatency::new(it, &status.nodes, layout));
                 if reported.is_none() && (is_cut_off(status, spec) || is_late(spec)) {
                     node.state = NodeState::Partitioned;
                 }

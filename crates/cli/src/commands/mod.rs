@@ -32,6 +32,7 @@ pub(crate) mod revoke;
 pub(crate) mod server;
 pub(crate) mod start_marker;
 pub(crate) mod status;
+mod status_latency;
 mod status_view;
 pub(crate) mod top;
 pub(crate) mod verify;

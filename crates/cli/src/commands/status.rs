@@ -1,7 +1,8 @@
 //! `quorate status`
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::{
     MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, format_seconds,
@@ -12,13 +13,17 @@ use quorate_report::{
 };
 use serde_json::json;
 
+use super::status_latency;
 use super::status_view::StatusView;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Show node states and health warnings
+/// Moves the cursor to the top left corner, and erases the screen.
+const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
+
+/// Show node states, health warnings and latencies
 ///
 /// One node collects the status of all others; select that node with --endpoint. Warnings are
 /// printed as `severity[code]: message`, and docs/reference/warnings.md lists the codes. The exit
@@ -42,6 +47,11 @@ use crate::runtime;
 ///
 /// An unreachable region is shown as one row. Multi-region clusters have a second table with one
 /// row per region pair: round-trip time (RTT), bytes per second (SENT) and replication lag (LAG).
+///
+/// To find out why requests are slow, use --latency. It shows each node's last 10 seconds: the rate
+/// and latency of client requests (REQ/S, P50, P99), the mean disk sync time (SYNC), the lag and
+/// CPU usage of the event loop (LOOP-LAG, CPU), and the round-trip time and packet loss within the
+/// region (RTT, LOSS). A * marks an outlier. A shared row shows the worst figures of its nodes.
 #[derive(clap::Args)]
 pub(crate) struct StatusArgs {
     /// Exit with code 1 if any warning has a severity above `info`
@@ -69,13 +79,78 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     nodes: bool,
 
+    /// Show request latency, disk sync time, event loop lag, round-trip time and packet loss
+    #[arg(long, conflicts_with = "check_restart")]
+    latency: bool,
+
+    /// Refresh at this interval until interrupted [default: 2]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        num_args = 0..=1,
+        default_missing_value = "2",
+        value_parser = clap::value_parser!(u64).range(1..),
+        conflicts_with_all = ["check", "check_restart"]
+    )]
+    watch: Option<u64>,
+
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
 impl StatusArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let overview = runtime::block_on(async {
+        if let Some(seconds) = self.watch {
+            return self.watch(Duration::from_secs(seconds), format);
+        }
+        let overview = self.collect()?;
+        if self.check_restart {
+            return check_restart(overview, &self.ignore, format);
+        }
+        self.print(&overview, format)?;
+        if self.check && !overview.warnings.is_empty() {
+            return Err(Failure::Reported);
+        }
+        Ok(())
+    }
+
+    /// Prints the status repeatedly. Each refresh connects anew, so any node may fail in between.
+    fn watch(&self, interval: Duration, format: Format) -> Result<(), Failure> {
+        // Fail at once on an invalid configuration, which no retry would fix.
+        self.cluster.load()?;
+        let is_terminal = io::stdout().is_terminal();
+        loop {
+            let began = Instant::now();
+            let result = self.collect();
+            if format == Format::Table {
+                if is_terminal {
+                    output::bytes(CLEAR_SCREEN)?;
+                }
+                let now = humantime::format_rfc3339_seconds(SystemTime::now());
+                output::lines(&format!("Status at {now}\n"))?;
+            }
+            match (result, format) {
+                (Ok(overview), _) => self.print(&overview, format)?,
+                (Err(error), Format::Json) => output::json(&json!({ "error": error.to_string() }))?,
+                (Err(error), Format::Table) => output::lines(&format!("error: {error}"))?,
+            }
+            if format == Format::Table && !is_terminal {
+                output::line("")?;
+            }
+            std::thread::sleep(interval.saturating_sub(began.elapsed()));
+        }
+    }
+
+    fn print(&self, overview: &Overview, format: Format) -> Result<(), Failure> {
+        match format {
+            Format::Json => output::json(overview),
+            Format::Table if self.latency => print_latency(overview, self.nodes),
+            Format::Table => print_overview(overview, self.nodes),
+        }
+    }
+
+    fn collect(&self) -> Result<Overview, Failure> {
+        runtime::block_on(async {
             let StatusView {
                 client,
                 status,
@@ -97,18 +172,7 @@ impl StatusArgs {
             let expiry = super::certificates::expiry_warning(&self.cluster);
             overview.warnings.extend(expiry);
             Ok(overview)
-        })?;
-        if self.check_restart {
-            return check_restart(overview, &self.ignore, format);
-        }
-        match format {
-            Format::Json => output::json(&overview)?,
-            Format::Table => print_overview(&overview, self.nodes)?,
-        }
-        if self.check && !overview.warnings.is_empty() {
-            return Err(Failure::Reported);
-        }
-        Ok(())
+        })
     }
 }
 
@@ -139,6 +203,18 @@ fn check_restart(
 
 fn machine_map(overview: &Overview) -> MachineMap {
     MachineMap::new(overview.nodes.iter().map(|n| (&*n.name, &*n.machine)))
+}
+
+fn print_latency(overview: &Overview, each_node: bool) -> Result<(), Failure> {
+    let machines = machine_map(overview);
+    output::lines(&status_latency::render(overview, &machines, each_node))?;
+    if !overview.links.is_empty() {
+        output::lines(&format!("\n{}", region_links_table(&overview.links)))?;
+    }
+    if !overview.warnings.is_empty() {
+        output::line("")?;
+    }
+    output::warnings(&overview.warnings)
 }
 
 fn print_overview(overview: &Overview, each_node: bool) -> Result<(), Failure> {
@@ -488,7 +564,7 @@ fn round_to_largest_unit(seconds: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{ClusterStatus, NodeStatus};
+    use quorate_protocol::{ClusterStatus, LatencyStats, NodeStatus};
     use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
     use super::*;
@@ -520,6 +596,11 @@ mod tests {
                 19 | 20 => vec![spec(id - 18).name],
                 _ => Vec::new(),
             },
+            latency: (id > 16).then(|| LatencyStats {
+                sync_us: Some(if id == 50 { 300_000 } else { 100 * id }),
+                event_loop_lag_us: 1_000,
+                ..LatencyStats::default()
+            }),
             ..NodeStatus::default()
         };
         let waiting = |node: NodeSpec| NonMember {
@@ -563,6 +644,27 @@ mod tests {
             .map(|w| (w.code, &*w.nodes[0], w.nodes.len()))
             .collect();
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn the_latency_view_lists_outliers_apart_from_their_machine() {
+        let overview = overview();
+        assert_eq!(
+            status_latency::render(&overview, &machine_map(&overview), false),
+            "MACHINE  NODES     STATE  REQ/S  P50  P99  SYNC    LOOP-LAG  CPU  RTT  LOSS\n\
+             db3      node-40   down   -      -    -    -       -         -    -    -\n\
+             db4      node-50   up     0      -    -    300ms*  1.0ms     0%   -    -\n\
+             db5      16 nodes  down   -      -    -    -       -         -    -    -\n\
+             db1      16 nodes  up     0      -    -    -       -         -    -    -\n\
+             db2      16 nodes  up     0      -    -    3.2ms   1.0ms     0%   -    -\n\
+             db3      15 nodes  up     0      -    -    4.8ms   1.0ms     0%   -    -\n\
+             db4      15 nodes  up     0      -    -    6.4ms   1.0ms     0%   -    -\n\
+             db6      16 nodes  up     0      -    -    9.6ms   1.0ms     0%   -    -\n\
+             \n\
+             Figures cover the last 10 s. A * marks an outlier.\n\
+             node-50: Likely cause: slow disk syncs (300 ms on average). Check the disk and \
+             competing I/O."
+        );
     }
 
     #[test]

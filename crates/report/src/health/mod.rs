@@ -6,6 +6,7 @@ pub(crate) mod buckets;
 mod certificates;
 pub(crate) mod expired;
 pub(crate) mod hosts;
+mod latency;
 pub(crate) mod overload;
 pub(crate) mod redis;
 pub(crate) mod redundancy;
@@ -20,6 +21,7 @@ use quorate_protocol::{
 };
 use quorate_ring::Layout;
 
+use crate::latency::likely_cause_of_silence;
 use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview, RegionState};
@@ -177,8 +179,13 @@ fn warnings(
         }
         warnings.extend(self_reported_warnings(&node.name, reported));
         warnings.extend(certificates::expiry_warning(&node.name, reported, now_s));
+        if let Some(figures) = &node.latency {
+            warnings.extend(latency::packet_loss_warning(&node.name, figures));
+        }
     }
-    warnings.extend(status.nodes.iter().filter_map(slow::slow_node_warning));
+    for reported in &status.nodes {
+        warnings.extend(slow::slow_node_warning(reported, nodes));
+    }
     warnings.extend(buckets::missing_replica_warnings(status));
     warnings.extend(large_partition_warning(nodes));
     warnings.extend(keys_without_ttl_warning(nodes));
@@ -222,15 +229,16 @@ fn unavailable_node_warning(
         let message = format!("{name} has failed: {reason}. Attempting a restart every minute.");
         return Some(Warning::for_node(WarningCode::NodeFailed, name, message).with_cause(reason));
     }
+    let likely_cause = match (&node.latency, &node.reported) {
+        (Some(figures), _) => figures.likely_cause(),
+        (None, None) => likely_cause_of_silence(node.id, &status.nodes),
+        (None, Some(_)) => None,
+    };
     // Look for symptoms in the other nodes' reports, because an unhealthy node may not respond in
     // time.
     let mut symptoms = status.nodes.iter().flat_map(|observer| &observer.unhealthy);
-    if let Some((_, symptom)) = symptoms.find(|(id, _)| *id == node.id.0)
-        && node.reason.is_none()
-    {
-        let message = format!("{name} is unhealthy: {symptom}. Check its log, disk and network.");
-        let warning = Warning::for_node(WarningCode::NodeUnhealthy, name, message);
-        return Some(warning.with_cause(symptom));
+    if let Some((_, symptom)) = symptoms.find(|(id, _)| *id == node.id.0) {
+        return Some(unhealthy_node_warning(node, symptom, likely_cause));
     }
     match (node.state, &node.reason) {
         (NodeState::Down, _) => {
@@ -240,11 +248,11 @@ fn unavailable_node_warning(
                 .collect();
             let is_lost = on_machine.iter().all(|node| node.state == NodeState::Down);
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
-            let details = format!(
-                "no response to {reporter}. Check that the process is running and UDP {} is \
-                 reachable.",
-                node.quic
-            );
+            let advice = likely_cause.unwrap_or_else(|| {
+                let address = &node.quic;
+                format!("Check that the process is running and UDP {address} is reachable.")
+            });
+            let details = format!("no response to {reporter}. {advice}");
             if !is_lost || names.len() == 1 {
                 let message = format!("{name} is down: {details}");
                 return Some(Warning::for_node(WarningCode::NodeDown, name, message));
@@ -260,8 +268,10 @@ fn unavailable_node_warning(
             WarningCode::NodePartitioned,
             name,
             format!(
-                "{name} is unreachable from {reporter}, but reachable from other nodes. Check the \
-                 network between them."
+                "{name} is unreachable from {reporter}, but reachable from other nodes. {}",
+                likely_cause
+                    .as_deref()
+                    .unwrap_or("Check the network between them.")
             ),
         )),
         (_, Some(reason)) => {
@@ -270,6 +280,22 @@ fn unavailable_node_warning(
         }
         _ => None,
     }
+}
+
+/// Warns about an unhealthy node, with the likely cause if its figures show one.
+fn unhealthy_node_warning(
+    node: &NodeOverview,
+    symptom: &str,
+    likely_cause: Option<String>,
+) -> Warning {
+    let name = &node.name;
+    let advice = likely_cause.unwrap_or_else(|| "Check its log, disk and network.".to_owned());
+    let (code, state, cause) = match &node.reason {
+        Some(reason) => (WarningCode::NodeNotReady, "not ready", reason.as_str()),
+        None => (WarningCode::NodeUnhealthy, "unhealthy", symptom),
+    };
+    let message = format!("{name} is {state}: {cause}. {advice}");
+    Warning::for_node(code, name, message).with_cause(cause)
 }
 
 /// Returns warnings for the problems that a node reports about itself.

@@ -12,6 +12,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::health::{self, redundancy};
+use crate::latency::NodeLatency;
 use crate::nodes::NodeOverview;
 use crate::regions;
 use crate::warning::{Severity, Warning, WarningCode};
@@ -72,7 +73,9 @@ impl LocalChecks {
             }
         }
 
-        let nodes = [NodeOverview::new(spec, Some(&own))];
+        let mut node = NodeOverview::new(spec, Some(&own));
+        node.latency = NodeLatency::new(&own, &[], layout);
+        let nodes = [node];
         let status = ClusterStatus {
             node: own.name.clone(),
             nodes: vec![own],

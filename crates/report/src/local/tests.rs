@@ -1,10 +1,12 @@
 //! Checks that the exported warnings, `quorate status`, the alerts and the reference agree.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_protocol::{
-    BacklogTrend, BackupStatus, CertificateValidity, LargestPartitionStats, LifecycleState,
-    NonExpiringKeyStats, OverloadStatus, PendingHints, RegionLink,
+    BacklogTrend, BackupStatus, CertificateValidity, LargestPartitionStats, LatencyComparison,
+    LatencyStats, LifecycleState, NonExpiringKeyStats, OverloadStatus, PeerLinkStats, PendingHints,
+    RegionLink, Slowness,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec};
 
@@ -85,6 +87,8 @@ fn example(code: Code) -> Example {
         }
         Code::NodeNotReady => own.not_ready = Some("disk failed".to_owned()),
         Code::NodeUnhealthy => own.unhealthy = vec![(1, "flapping".to_owned())],
+        Code::NodeSlow => own.slowness = Some(slow_disk()),
+        Code::PacketLoss => own.latency = Some(lossy_links()),
         Code::NodeInactive => own.maintenance.state = LifecycleState::Verifying,
         Code::NodeRecovering => own.maintenance.recovering = 1,
         Code::NodeOverloaded | Code::MaintenanceOverdue => {
@@ -155,6 +159,29 @@ fn duplicate_process() -> NonMember {
         http: String::new(),
         has_left: false,
         is_duplicate: true,
+    }
+}
+
+fn slow_disk() -> Slowness {
+    Slowness {
+        sync: LatencyComparison::new(Duration::from_millis(300), Duration::from_millis(2)),
+        response: None,
+    }
+}
+
+fn lossy_links() -> LatencyStats {
+    let link = |peer| PeerLinkStats {
+        peer,
+        sent: 1_000,
+        lost: 100,
+        round_trip_us: Some(300),
+        connects: 0,
+    };
+    LatencyStats {
+        sync_us: None,
+        event_loop_lag_us: 1_000,
+        cpu_percent: 10,
+        links: vec![link(2), link(3)],
     }
 }
 

@@ -108,6 +108,8 @@ warning_codes! {
     NodePartitioned: Warning,
     /// A node cannot reach some running peers.
     PeerUnreachable: Warning,
+    /// Most links of a node within its region lose at least 3% of their packets.
+    PacketLoss: Warning,
     /// No node of a region responds.
     RegionUnreachable: Critical,
     /// Two running regions cannot reach each other.
@@ -278,6 +280,8 @@ impl WarningCode {
                 | Self::CertificateExpiring
                 | Self::CaExpiring
                 // All replicas serve requests.
+                | Self::NodeSlow
+                | Self::PacketLoss
                 | Self::MaintenanceOverdue
                 | Self::LargePartition
                 | Self::ClientCertificateExpiring
