@@ -117,25 +117,35 @@ start_new_node() {
     start_node "$node"
 }
 
+# Succeeds when a node has left the cluster and delivered its hints.
+probe_hints() {
+    refresh --endpoint "${address[$1]}"
+    case ${state[$1]} in
+    member) reason="$1 is still a member." ;;
+    draining) reason="$1 still has hints." ;;
+    *) return 0 ;;
+    esac
+    diagnose_cluster
+}
+
+# This also succeeds for a revoked node. A member may not know yet that the change is done.
+probe_revocation() {
+    local report
+    report=$("$quorate" access revoke "$1" --kind node "${client[@]}" 2>&1) ||
+        reason=${report:-The revocation has failed.}
+}
+
 # Stops a node that is not a member, and keeps it from being started again. Its data stays.
 retire() {
-    local until=$((SECONDS + settle_timeout_s)) report
     [ "${config[$1]}" != - ] || return 0
-    [ -n "$dead" ] || note "$1: waiting until it has delivered its hints"
-    while true; do
-        [ -n "$dead" ] || refresh --endpoint "${address[$1]}"
-        [[ ${state[$1]} =~ member|draining ]] || break
-        [ $SECONDS -lt $until ] || die "$1 is still a member or has pending hints." \
-            "See 'quorate status', and then repeat the command."
-        sleep 1
-    done
+    if [ -z "$dead" ]; then
+        wait_for $settle_timeout_s "$1 has delivered its hints" \
+            "To abandon its hints, stop $1 before you repeat the command." probe_hints "$1"
+    elif [ "${state[$1]}" = member ]; then
+        die "$1 is still a member." "See 'quorate status', and then repeat the command."
+    fi
     stop_node "$1"
-    # This also succeeds for a revoked node. A member may not know yet that the change is done.
-    until=$((SECONDS + 10))
-    until report=$("$quorate" access revoke "$1" --kind node "${client[@]}" 2>&1); do
-        [ $SECONDS -lt $until ] || die "failed to revoke $1: $report" "Repeat the command."
-        sleep 1
-    done
+    wait_for 10 "$1 is revoked" "Repeat the command." probe_revocation "$1"
     on "$1" rm -f "$1/node.key" || note "$1: delete $1/node.key from its host manually"
     rm -f "$dir/$1/node.key"
     mv "$dir/$1.toml" "$dir/$1.toml.removed"
@@ -228,15 +238,20 @@ start_replacements() {
     done
 }
 
-await_new_node() {
-    local until=$((SECONDS + ready_timeout_s))
-    note "$1: waiting until it responds"
-    until refresh; [ "${responds[$1]}" = yes ]; do
-        [ $SECONDS -lt $until ] && find_node "$1" && continue
-        on "$1" tail -n 20 "$1.log" >&2 || true
-        die "$1 does not respond at ${address[$1]}; see the log above." \
-            "Repeat the command, or discard the node with --remove $1."
-    done
+# Succeeds when this machine and the members can reach a new node. A layout change would stall
+# without the members, but the replacement of dead nodes does not wait for them.
+probe_new_node() {
+    local overview pattern='"code":"node_not_joined","severity":"info","nodes":\[[^]]*"'$1'"'
+    refresh
+    if [ "${responds[$1]}" != yes ]; then
+        diagnose_silent_node "$1"
+    elif [[ -z $dead && ${state[$1]} != member ]]; then
+        overview=$("$quorate" status "${client[@]}" -o json 2>&1) || true
+        [[ ! $overview =~ $pattern ]] || return 0
+        reason="$1 responds to this machine, but the members have not heard from it."
+        give_up_after $fault_grace_s \
+            "Check that no firewall blocks UDP between ${address[$1]} and the members."
+    fi
 }
 
 # Adds, removes or replaces nodes in one layout change, which leaves staged changes alone.
@@ -258,14 +273,13 @@ change() {
     esac
     for node in "${old_nodes[@]}"; do [ -z "$dead" ] || stop_node "$node"; done
     for node in "${new_nodes[@]}"; do
-        await_new_node "$node"
+        wait_for $ready_timeout_s "$node is reachable" "To discard it, use --remove $node." \
+            probe_new_node "$node"
         changes+=(--join "$dir/$node/node.json")
     done
     if [ ${#changes[@]} != 0 ]; then
         # The new nodes keep running after a failure, because the change may have been accepted.
-        apply "${changes[@]}" || die "layout change failed or incomplete; see the error above." \
-            "Repeat the command to resume it, or discard a new node with --remove."
-        refresh
+        apply "Repeat the command, or discard a new node with --remove." "${changes[@]}"
     fi
     for node in "${old_nodes[@]}"; do retire "$node"; done
     say "Completed in $SECONDS s"

@@ -39,7 +39,7 @@ is_created() { [[ ! -e $records/unfounded && ! -e $records/zones ]]; }
 
 require_created() {
     is_created || die "the creation of the cluster in $dir is unfinished." \
-        "Finish it with: scripts/bootstrap-cluster $(printf %q "$dir")"
+        "Finish it with: $(this_command)"
 }
 
 # Sets `mode`, `remote_dir`, `ssh_command` and `binary`, for an existing or a new cluster.
@@ -98,24 +98,56 @@ port_of() { echo "${address[$1]##*:}"; }
 # contains WORD WORD…: whether the first word is among the others.
 contains() { [[ " ${*:2} " = *" $1 "* ]]; }
 
-# Waits for a layout change in progress, such as that of an interrupted command.
-await_layout() {
-    local progress
-    progress=$("$quorate" cluster progress "${client[@]}" -o json)
-    [[ $progress != *'"stage":"done"'* ]] || return 0
-    say "Waiting for the layout change in progress"
-    note "If a lost node blocks it, see: quorate cluster declare-dead --help"
-    "$quorate" cluster progress "${client[@]}" --follow
+# Succeeds when this layout version or a later one is active, and removed regions have purged their
+# keyspaces.
+probe_layout() {
+    local progress version summary
+    # The summary comes first, so that it never describes a change that has just finished.
+    summary=$("$quorate" cluster progress "${client[@]}" 2>&1) || true
+    if ! progress=$("$quorate" cluster progress "${client[@]}" -o json 2>&1); then
+        reason=${progress:-The progress is unknown.}
+        diagnose_stopped_members
+        give_up_after $fault_grace_s "See --status, and repeat the command."
+        return 0
+    fi
+    version=$(sed -n 's/^{"version":\([0-9]*\).*/\1/p' <<<"$progress")
+    if [ "$version" -ge "$1" ]; then
+        [[ $progress != *'"stage":"done"'* ]] || return 0
+        [[ $progress != *'"stage":"dropping"'* || $progress = *'"free":false'* ]] || return 0
+    fi
+    reason=$(grep -E '^(Layout|Region) |^[a-z]+\[' <<<"$summary") ||
+        reason="The progress is unknown."
+    if [[ $progress = *'"stage":"bootstrapping","paused":true'* ]]; then
+        # A change that moves no data finishes despite the pause.
+        give_up_after 3 "Rebalancing is paused. Run 'quorate cluster resume'."
+    elif has_warning node_down; then
+        diagnose_stopped_members
+        reason+=$'\n'"If a node is permanently lost, see: quorate cluster declare-dead --help"
+    fi
+    diagnose_warnings
 }
 
-# Shows the plan for these options of `quorate cluster plan`, with its warnings, and applies it.
+# await_layout [VERSION]: waits for a layout change in progress, such as that of an interrupted
+# command. There is no timeout, because moving the data can take days.
+await_layout() {
+    wait_for 0 "no layout change is in progress" \
+        "The change stays in progress. Repeat the command to finish it." probe_layout "${1:-0}"
+}
+
+# apply HINT OPTION…: shows the plan for these options of `quorate cluster plan`, with its warnings,
+# applies it, and waits until the data has moved.
 apply() {
-    local version
+    local version failure=("failed to change the layout; see the error above." "$1")
+    shift
     say "Changing the layout"
-    "$quorate" cluster plan "${client[@]}" "$@" 2>&1 | sed '/^To apply, run/d' || return
+    "$quorate" cluster plan "${client[@]}" "$@" 2>&1 | sed '/^To apply, run/d' ||
+        die "${failure[@]}"
     version=$("$quorate" cluster plan "${client[@]}" "$@" -o json | tr -d ' \n' |
-        sed -n 's/.*"version":\([0-9]*\).*/\1/p') || return
-    "$quorate" cluster apply "${client[@]}" "$@" --version "$version" --follow \
+        sed -n 's/.*"version":\([0-9]*\).*/\1/p') || die "${failure[@]}"
+    "$quorate" cluster apply "${client[@]}" "$@" --version "$version" \
         ${accept_loss:+--accept-loss} ${accept_fewer_replicas:+--accept-fewer-replicas} \
-        ${accept_full_disks:+--accept-full-disks}
+        ${accept_full_disks:+--accept-full-disks} 2>&1 | sed '/^To monitor progress/d' ||
+        die "${failure[@]}"
+    await_layout "$version"
+    refresh
 }

@@ -147,3 +147,37 @@ deploy_node() {
         die "${failure[@]}"
     on "$1" sh -c "$install" install "${bundled[@]}"
 }
+
+# Whether the certificate on standard input is invalid this many seconds from now.
+expires_within() { [[ $(openssl x509 -noout -checkend "$1" 2>/dev/null) = *'will expire'* ]]; }
+
+renewal_hint() {
+    local paths
+    paths="--config $(printf %q "$dir/client.toml") --offline $(printf %q "$dir")/$1"
+    echo "Run 'quorate certificates renew $paths', and repeat the command."
+}
+
+# Installs the renewed certificates of running members that have the warning `certificate_expired`,
+# which begins ten minutes early. They reload them without a restart, so this need not wait until it
+# is safe to stop a node. It reads the files, because `quorate status` cannot connect if all nodes
+# have expired together.
+replace_expired_certificates() {
+    local node pid path installed renewed=()
+    has openssl || return 0
+    for node in "${all[@]}"; do
+        [[ ${state[$node]} = member && ${config[$node]} = "$node.toml" ]] || continue
+        path=$(setting certificate "$node.toml" | sed -n 1p)
+        is_deployable "$path" && installed=$(on "$node" cat "$path" 2>/dev/null) || continue
+        expires_within 600 <<<"$installed" && find_node "$node" || continue
+        if ! expires_within 0 <"$dir/$path" &&
+            [ "$(issue_time <"$dir/$path")" -gt "$(issue_time <<<"$installed")" ]; then
+            deploy_node "$node"
+            renewed+=("$node")
+        elif expires_within 0 <<<"$installed"; then
+            die "the certificate of $node has expired." "$(renewal_hint "$(dirname "$path")")"
+        fi
+    done
+    [ ${#renewed[@]} != 0 ] || return 0
+    wait_for $ready_timeout_s "the renewed certificates are loaded" '' \
+        probe_responses "${renewed[@]}"
+}

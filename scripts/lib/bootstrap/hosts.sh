@@ -59,11 +59,12 @@ reach() {
         "Clusters that share a host need different values for REMOTE_DIR and --base-port."
 }
 
+# Prints the pattern for a socket with this local port in /proc/net/udp.
+udp_port_pattern() { printf '^ *[0-9]*: [0-9A-F]*:%04X ' "$1"; }
+
 # require_free_port LOGIN PORT
 require_free_port() {
-    local pattern
-    pattern=$(printf '^ *[0-9]*: [0-9A-F]*:%04X ' "$2")
-    ! over_ssh "$1" grep -qs "$pattern" /proc/net/udp /proc/net/udp6 ||
+    ! over_ssh "$1" grep -qs "$(udp_port_pattern "$2")" /proc/net/udp{,6} ||
         die "port $2 is in use on $1." "Choose other ports with --base-port."
 }
 
@@ -117,16 +118,3 @@ readonly end='
     done'
 stop_process() { note "$1: stopping pid $2" && on "$1" sh -c "$end" end "$2"; }
 stop_node() { ! find_node "$1" || stop_process "$1" "$pid"; }
-
-await_node() {
-    local until=$((SECONDS + ready_timeout_s)) report
-    note "$1: waiting until it is ready"
-    until report=$("$quorate" ready "${client[@]}" --endpoint "${address[$1]}" --timeout 3s 2>&1)
-    do
-        # Fail early if the process has exited. An externally managed node has no known process.
-        if [ $SECONDS -ge $until ] || { [ "${responds[$1]}" != yes ] && ! find_node "$1"; }; then
-            on "$1" tail -n 20 "${config[$1]%.toml}.log" >&2 || true
-            die "$1 did not become ready; see the log above." "$report" "${@:2}"
-        fi
-    done
-}

@@ -3,20 +3,24 @@
 
 readonly rollback_hint="To roll back, restore the previous files and binary, and repeat --restart."
 
-# await_safe_restart SECONDS HINT…: waits until it is safe to stop a node, and reports why it waits.
-await_safe_restart() {
-    local until=$((SECONDS + $1)) next_report=$((SECONDS + 2)) report
-    until report=$("$quorate" status "${client[@]}" --check-restart 2>&1); do
-        [ $SECONDS -lt $until ] ||
-            die "it is not safe to stop a node; rolling restart aborted:" "$report" "${@:2}"
-        if [ $SECONDS -ge $next_report ]; then
-            note "waiting up to $((until - SECONDS)) s until it is safe to stop a node:"
-            sed -n -E 's/^(warning|error|critical)/      &/p' <<<"$report" >&2
-            next_report=$((SECONDS + 15))
-        fi
-        sleep 1
-    done
+probe_safe_restart() {
+    local report
+    ! report=$("$quorate" status "${client[@]}" --check-restart 2>&1) || return 0
+    reason=${report:-The status is unknown.}
+    if has_warning corrupt_block; then
+        give_up_after 0 "A restart does not repair a corrupt block." \
+            "Rebuild the node (docs/operating/bootstrap-cluster.md), or use --replace."
+    elif has_warning certificate_expired; then
+        # A node reloads a renewed certificate within five seconds.
+        give_up_after 7 "$(renewal_hint NODE)"
+    elif has_warning 'node_down|machine_down'; then
+        diagnose_stopped_members
+    fi
+    diagnose_warnings
 }
+
+# await_safe_restart SECONDS [HINT]
+await_safe_restart() { wait_for "$1" "it is safe to stop a node" "${2:-}" probe_safe_restart; }
 
 # Restarts a node's process with validated files, and appends its configuration to `restarted`.
 restart_node() {
@@ -28,13 +32,19 @@ restart_node() {
         die "failed to stop $1." "Repeat the command."
     fi
     start_node "$1"
-    responds[$1]=no
-    await_node "$1" "$rollback_hint"
+    wait_for $ready_timeout_s "$1 is ready" "$rollback_hint" probe_ready "$1"
     responds[$1]=yes
     restarted+=("${config[$1]}")
 }
 
 needs_restart() { [ "${state[$1]}" = member ] && ! contains "${config[$1]}" "${restarted[@]}"; }
+
+# Whether a layout change is removing this node, or has removed it since the last `refresh`.
+is_departing() {
+    local progress
+    progress=$("$quorate" cluster progress "${client[@]}" -o json 2>/dev/null) || return 1
+    ! grep -qE "\"name\":\"$1\",\"machine\":\"[^\"]*\",\"role\":\"(normal|joining)\"" <<<"$progress"
+}
 
 other_members_are_ready() {
     local node
@@ -57,7 +67,9 @@ recover_rollout() {
     # The last node may respond and still be faulty. Stop it only if all others are ready.
     node=${touched[-1]}
     refresh
-    if needs_restart "$node" && other_members_are_ready "$node"; then restart_node "$node"; fi
+    if needs_restart "$node" && ! is_departing "$node" && other_members_are_ready "$node"; then
+        restart_node "$node"
+    fi
 }
 
 restart() {
@@ -65,6 +77,7 @@ restart() {
     lock_cluster
     require_created
     open_cluster
+    replace_expired_certificates
     [ ! -e "$records/rollout" ] || recover_rollout
     if [ ${#restarted[@]} = 0 ]; then
         await_safe_restart 10
@@ -77,10 +90,14 @@ restart() {
     done
     for node in "${all[@]}"; do
         needs_restart "$node" || continue
+        if is_departing "$node"; then
+            note "$node: skipped, because it is leaving. Finish that with --remove $node."
+            continue
+        fi
         restart_node "$node"
         await_safe_restart $settle_timeout_s "$rollback_hint"
     done
     record binary "$binary"
     rm -f "$records/rollout"
-    say "Restarted all nodes in $SECONDS s"
+    say "Rolling restart completed in $SECONDS s"
 }

@@ -63,11 +63,21 @@ start_members() {
     done
 }
 
-all_respond() {
-    local node
+# Succeeds when a member is ready. Starts the members that were still shutting down when this
+# command began. Any member that has exited ends the wait, because all of them must become ready.
+probe_member() {
+    local node count=${#started[@]}
+    probe_ready "$1"
+    [ -n "$reason" ] || return 0
     for node in "${started[@]}"; do
-        [[ ${state[$node]} != member || ${responds[$node]} = yes ]] || return 1
+        [[ ${state[$node]} = member && ${responds[$node]} != yes ]] && is_stopped "$node" ||
+            continue
+        remedy=
+        diagnose_silent_node "$node"
+        return 0
     done
+    start_members
+    [ ${#started[@]} = "$count" ] || reason="${started[-1]} had stopped, and is starting." remedy=
 }
 
 # Founds the cluster, unless an interrupted command has done so. It must never be founded twice.
@@ -98,7 +108,7 @@ assign_zones() {
         "$quorate" cluster relocate "${client[@]}" "$node" --zone "$wanted" >/dev/null
         is_staged=1
     done
-    [ -z "$is_staged" ] || apply || die "failed to assign the zones." "Repeat the command."
+    [ -z "$is_staged" ] || apply "Repeat the command to assign the zones."
     rm "$records/zones"
 }
 
@@ -118,6 +128,7 @@ up() {
     [ ! -e "$records/unfounded" ] || rm -rf "$dir"/node-*/data
     open_cluster
     start_members
+    replace_expired_certificates
     if [ -e "$records/unfounded" ] && [ ${#failed[@]} = 0 ]; then
         found_cluster
         rm "$records/unfounded"
@@ -126,10 +137,7 @@ up() {
     while [ ${#started[@]} != "$count" ]; do
         count=${#started[@]}
         # A node that is slow to start may be the only one that knows that layout.
-        for _ in 1 2 3 4 5; do
-            refresh
-            all_respond && break
-        done
+        wait_for $ready_timeout_s "the started nodes respond" '' probe_responses "${started[@]}"
         for node in "${started[@]}"; do [ "${state[$node]}" = member ] || stop_node "$node"; done
         start_members
     done
@@ -137,7 +145,10 @@ up() {
     [ ${#failed[@]} = 0 ] ||
         die "failed to start ${failed[*]}: host unavailable, or configuration not found in $dir." \
             "$hint"
-    for node in "${all[@]}"; do [ "${state[$node]}" != member ] || await_node "$node"; done
+    for node in "${all[@]}"; do
+        [ "${state[$node]}" = member ] || continue
+        wait_for $ready_timeout_s "$node is ready" '' probe_member "$node"
+    done
     [ ! -e "$records/zones" ] || assign_zones
     list_nodes
     say "Cluster ready in $SECONDS s"
@@ -151,8 +162,8 @@ up() {
   quorate put greetings hello 'good morning'
   quorate get greetings hello
 
-Add a node: scripts/bootstrap-cluster $(printf %q "$dir") --add $add_argument
-Stop all:   scripts/bootstrap-cluster $(printf %q "$dir") --stop
+Add a node: $(this_command --add "$add_argument")
+Stop all:   $(this_command --stop)
 
 The nodes do not survive a reboot. To run them with systemd, see
 docs/operating/bootstrap-cluster.md.

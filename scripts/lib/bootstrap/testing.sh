@@ -20,20 +20,17 @@ eventually() {
 
 # write_wrapper FILE PROGRAM: writes a wrapper that can kill its caller's process group after a
 # step. It does so once for each distinct command line that matches INTERRUPT_AFTER. A command
-# line that matches FAIL_STEPS fails without being run.
+# line that matches FAIL_STEPS fails without being run, and prints FAIL_OUTPUT.
 write_wrapper() {
     printf '#!/bin/bash\nprogram=%q\n' "$2" >"$1"
     cat >>"$1" <<'END'
-[[ -z $FAIL_STEPS || ! $* =~ $FAIL_STEPS ]] || exit 1
+[[ -z $FAIL_STEPS || ! $* =~ $FAIL_STEPS ]] || { printf %s "$FAIL_OUTPUT"; exit 1; }
 [[ -n $INTERRUPT_AFTER && $1 != server && $* =~ $INTERRUPT_AFTER ]] || exec "$program" "$@"
 # Ignore process ids, which differ in each run.
 step=$INTERRUPTED_STEPS/$(sed "s/'end' '[0-9 ]*'//" <<<"$*" | cksum)
 [ ! -e "$step" ] || INTERRUPT_AFTER= exec "$program" "$@"
 touch "$step"
-# Interrupt a layout change while it is in progress.
-arguments=()
-for argument; do [[ $2 = apply && $argument = --follow ]] || arguments+=("$argument"); done
-INTERRUPT_AFTER= "$program" "${arguments[@]}"
+INTERRUPT_AFTER= "$program" "$@"
 kill -KILL 0
 END
     chmod +x "$1"
