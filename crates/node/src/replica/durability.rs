@@ -19,6 +19,7 @@ use quorate_protocol::{BucketId, Rejection, ReplicaReply};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableWatermark};
 
 use crate::replica::Replica;
+use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -263,6 +264,15 @@ impl<W> Replica<W> {
     /// earlier ones.
     pub(crate) fn force_sync(&mut self) -> Result<CommitSeq, Rejection> {
         self.commit_synced(Batch::new())
+    }
+
+    /// Makes the disk write and sync something, to measure it. An empty commit would not reach a
+    /// disk on which everything is synced.
+    pub(crate) fn probe_disk(&mut self) {
+        let mut batch = Batch::new();
+        meta::add_disk_probe(&mut batch);
+        // A failed disk is reported anyway.
+        let _ = self.commit_synced(batch);
     }
 
     /// Requests a sync if something is committed and not synced.

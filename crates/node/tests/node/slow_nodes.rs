@@ -271,8 +271,8 @@ fn a_linearizable_timeout_counts_the_votes_and_names_the_missing_one() {
     let (t, [owner, ..]) = cluster(3);
     let mut c = t.c;
     log_requests_slower_than(&mut c, 50 * MS);
-    let caller = c.submit_within(owner, 100, put(KEY, "v"));
-    c.run_without_disk(200 * MS, owner);
+    let caller = c.submit_within(owner, 450, put(KEY, "v"));
+    c.run_without_disk(500 * MS, owner);
     let timeout = c.timeout(caller);
     assert_eq!((timeout.needed, timeout.responded), (3, 2));
     assert_eq!(c.slow[0].1.silent, [NodeId(owner as u64)]);

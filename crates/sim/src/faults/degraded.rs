@@ -1,6 +1,8 @@
 //! A gray failure: one node gets hanging syncs, a full disk, a slow or cut link, or a fast clock,
 //! or becomes a latency outlier.
 
+use std::time::Duration;
+
 use Degradation::{CutLink, FastClock, FullDisk, HangingSyncs, Slow, SlowLink};
 use quorate_ring::{Keyspace, Layout, NodeSpec, Partition};
 use rand::Rng;
@@ -111,6 +113,7 @@ impl Fault for DegradedNode {
             // A put that does not wait for the victim must be clearly faster than one that does.
             world.faults.delay_us_max = world.faults.delay_us_max.min(2_000);
             world.faults.sync_us_max = world.faults.sync_us_max.min(5_000);
+            world.cluster.limits.report_jitter_max = Duration::from_millis(100);
         }
     }
 

@@ -159,6 +159,8 @@ pub(crate) struct PeerHealth {
     delays: MovingMedian,
     /// The peer's response time, compared with those of the other peers in the region.
     pub(crate) response: Option<LatencyComparison>,
+    /// When the peer last reported a new sync time.
+    sync_changed_at: Time,
     /// Like `delay`, for monitored nodes in other regions.
     remote_delay: Option<Duration>,
     /// Whether the connection to the peer was lost in this round, other than by a planned shutdown.
@@ -192,6 +194,9 @@ impl PeerHealth {
     pub(crate) fn on_report(&mut self, report: HealthReport, now: Time) -> bool {
         let has_changed = report.suspects != self.report.suspects
             || report.slowness.is_some() != self.report.slowness.is_some();
+        if report.sync_us != self.report.sync_us {
+            self.sync_changed_at = now;
+        }
         self.report = report;
         self.reported_at = now;
         has_changed
@@ -278,7 +283,7 @@ impl NodeContext {
                 Some(Symptom::SyncsHang | Symptom::Slow | Symptom::SlowLink)
             )
         {
-            let _ = self.replica.force_sync();
+            self.replica.probe_disk();
             health.oldest_commit_at = Some(self.now);
         }
     }

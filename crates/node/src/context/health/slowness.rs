@@ -27,8 +27,8 @@ const RESPONSE_FLOOR: Duration = Duration::from_millis(20);
 /// The number of samples of which a latency is the median.
 const SAMPLES: usize = 5;
 
-/// How long extra work excuses a node's latency: until the samples of that time are replaced.
-const LOAD_MEMORY: Duration = Duration::from_secs(SAMPLES as u64);
+/// The time after which all samples are replaced, at one per round.
+const SAMPLE_MEMORY: Duration = Duration::from_secs(SAMPLES as u64);
 
 /// `suspect_at` gives idle peers the time to measure their own disks, which takes up to five
 /// rounds. The probation is long, because each change of owner restarts the leases of locks.
@@ -62,6 +62,10 @@ impl MovingMedian {
 #[derive(Debug, Default)]
 pub(crate) struct SlownessDetector {
     syncs: MovingMedian,
+    /// Whether a sync other than a probe has completed in this round.
+    has_new_sync: bool,
+    /// Whether the next sync to complete is a probe.
+    is_probing: bool,
     /// The sum of the long gaps between inputs in this round, in which the node was idle or paused.
     inactive: Duration,
     /// Until when this node counts as having more work than its peers.
@@ -75,6 +79,7 @@ impl SlownessDetector {
     /// Records the time from a commit to the end of its sync.
     pub(crate) fn record_sync(&mut self, took: Duration) {
         self.syncs.record(took);
+        self.has_new_sync |= !std::mem::take(&mut self.is_probing);
     }
 
     /// Records the time between two inputs.
@@ -86,7 +91,40 @@ impl SlownessDetector {
 
     /// Records that this node has extra work, such as sending or receiving a stream.
     pub(crate) fn record_load(&mut self, now: Time) {
-        self.loaded_until = now.after(LOAD_MEMORY);
+        self.loaded_until = now.after(SAMPLE_MEMORY);
+    }
+
+    /// Updates the verdict. Returns whether the node was an outlier in this round.
+    fn record_round(&mut self, latencies: Slowness, is_saturated: bool, now: Time) -> bool {
+        // A paused process looks saturated too, but it handles its inputs in bursts.
+        let is_mostly_active = std::mem::take(&mut self.inactive) < ROUND / 2;
+        if is_saturated && is_mostly_active {
+            self.record_load(now);
+        }
+        let (sync_floor, response_floor) = self.floors(now);
+        // The reply to a probe waits for the sync in progress, and for the next one.
+        let disk_time = 2 * self.sync_time();
+        let is_bad = is_outlier(latencies.sync, sync_floor)
+            || (latencies.response.zip(response_floor))
+                .is_some_and(|(response, floor)| is_outlier(response, floor + disk_time));
+        if self.damper.record_round(&THRESHOLDS, is_bad).is_none() {
+            self.verdict = None;
+        } else if is_bad {
+            self.verdict = Some(latencies);
+        }
+        is_bad
+    }
+
+    /// Returns the floors of the sync time and, if it is checked, of the response time. They are
+    /// lower for a slow node, so that one near a floor does not flap.
+    fn floors(&self, now: Time) -> (Duration, Option<Duration>) {
+        if self.verdict.is_some() {
+            (SYNC_FLOOR / 2, Some(RESPONSE_FLOOR / 2))
+        } else if now < self.loaded_until {
+            (LOADED_SYNC_FLOOR, None)
+        } else {
+            (SYNC_FLOOR, Some(RESPONSE_FLOOR))
+        }
     }
 
     pub(super) fn sync_time(&self) -> Duration {
@@ -142,43 +180,28 @@ impl NodeContext {
             sync: LatencyComparison::new(sync_time, peer_sync_time),
             response: self.observed_response_time(),
         };
-        let has_slow_peer_disk = self
-            .local_observers()
-            .filter_map(|(_, health)| health.report.sync_time())
-            .any(|peer| is_outlier(LatencyComparison::new(peer, sync_time), SYNC_FLOOR));
-
-        let detector = &mut self.health.slowness;
-        // A paused process looks saturated too, but it handles its inputs in bursts.
-        let is_mostly_active = std::mem::take(&mut detector.inactive) < ROUND / 2;
-        if self.host_stats.is_saturated && is_mostly_active {
-            detector.record_load(self.now);
-        }
-        // The reply to a probe waits for the sync in progress, and for the next one.
-        let response_floor = RESPONSE_FLOOR + 2 * sync_time;
-        let is_bad = if detector.verdict.is_some() {
-            is_outlier(latencies.sync, SYNC_FLOOR / 2)
-                || latencies.response.is_some_and(|response| {
-                    is_outlier(response, response_floor - RESPONSE_FLOOR / 2)
-                })
-        } else if self.now < detector.loaded_until {
-            is_outlier(latencies.sync, LOADED_SYNC_FLOOR)
-        } else {
-            is_outlier(latencies.sync, SYNC_FLOOR)
-                || latencies
-                    .response
-                    .is_some_and(|response| is_outlier(response, response_floor))
-        };
-        if detector.damper.record_round(&THRESHOLDS, is_bad).is_none() {
-            detector.verdict = None;
-        } else if is_bad {
-            detector.verdict = Some(latencies);
-        }
+        let is_bad =
+            self.health
+                .slowness
+                .record_round(latencies, self.host_stats.is_saturated, self.now);
 
         // The sync time of an idle disk is outdated, so measure it if a verdict depends on it.
-        let is_relevant = is_bad || detector.verdict.is_some() || has_slow_peer_disk;
-        if is_relevant && self.replica.disk_lag(self.now) < ROUND {
-            let _ = self.replica.force_sync();
+        let detector = &mut self.health.slowness;
+        let is_measured = std::mem::take(&mut detector.has_new_sync);
+        let is_relevant = is_bad || detector.verdict.is_some() || self.has_slow_peer_disk();
+        if is_relevant && !is_measured && self.replica.disk_lag(self.now) < ROUND {
+            self.replica.probe_disk();
+            self.health.slowness.is_probing = true;
         }
+    }
+
+    /// Whether a peer has recently measured syncs that are an outlier compared with this node's.
+    fn has_slow_peer_disk(&self) -> bool {
+        let own = self.health.slowness.sync_time();
+        self.local_observers()
+            .filter(|(_, health)| self.now.since(health.sync_changed_at) <= SAMPLE_MEMORY)
+            .filter_map(|(_, health)| health.report.sync_time())
+            .any(|peer| is_outlier(LatencyComparison::new(peer, own), SYNC_FLOOR))
     }
 
     /// The connected peers in this region that this node monitors. They also monitor this node.

@@ -59,10 +59,13 @@ impl ProposerTable {
         round.into_iter().flat_map(Round::votes).collect()
     }
 
-    /// The acceptors whose votes a vnode's round in flight lacks.
+    /// The acceptors whose votes a vnode's round in flight lacks. Empty if the round has only just
+    /// begun, because a request may have spent its time waiting for earlier rounds.
     pub(crate) fn missing_voters(&self, cx: &NodeContext, vnode: VnodeId) -> Vec<NodeId> {
         let round = self.all.get(&vnode).and_then(|proposer| proposer.round());
-        round.map_or_else(Vec::new, |round| round.missing_voters(cx))
+        round
+            .filter(|round| round.age(cx.now) >= cx.config.limits.hedge_delay_max)
+            .map_or_else(Vec::new, |round| round.missing_voters(cx))
     }
 
     /// Passes the reply of an acceptor to its round.

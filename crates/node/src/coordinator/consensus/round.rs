@@ -293,6 +293,11 @@ impl Round {
         nodes
     }
 
+    /// How long the round has been waiting for votes.
+    pub(super) fn age(&self, now: Time) -> Duration {
+        now.since(self.began)
+    }
+
     fn describe_missing_votes(&self, cx: &NodeContext) -> String {
         let missing: Vec<String> = self
             .missing_voters(cx)

@@ -144,6 +144,9 @@ pub(super) const LAYOUTS: &[u8] = b"layouts";
 /// layout.
 pub(super) const PROMISE: &[u8] = b"promise";
 
+/// A row that never exists. Deleting it is a disk write that changes nothing.
+pub(super) const DISK_PROBE: &[u8] = b"probe";
+
 /// The prefix of the rows that store the layouts that this node has used.
 pub(super) const HISTORY: &[u8] = b"past-layout/";
 

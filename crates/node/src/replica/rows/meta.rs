@@ -15,6 +15,11 @@ use crate::small_map::SmallMap;
 /// The number of rows that [`visit_prefix`] reads at a time.
 const PAGE: usize = 1024;
 
+/// Adds a write that changes no row.
+pub(crate) fn add_disk_probe(batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::DISK_PROBE);
+}
+
 // ---- Layouts ----
 
 /// The stored layout state. `None` on first start.

@@ -145,7 +145,8 @@ fn assert_every_kind(samples: &Samples) {
     }
     let prefixes = key_prefixes();
     assert!(prefixes.contains(&"purge/"), "cannot parse keys.rs");
-    for prefix in prefixes {
+    // The disk probe deletes its key, and never writes it.
+    for prefix in prefixes.into_iter().filter(|prefix| *prefix != "probe") {
         let is_written = has(&|row| row.key.starts_with(prefix.as_bytes()));
         assert!(is_written, "no scenario writes a row `{prefix}`");
     }

@@ -89,7 +89,14 @@ impl TimedCluster {
         for (at, host) in self.hosts.iter_mut().enumerate() {
             if host.sync.is_none() && self.c.is_unsynced(at) {
                 let last = self.c.disks[at].pending().last;
-                host.sync = Some((self.c.now.after(host.sync_time), last));
+                // Like RocksDB, skip the disk if there is nothing to write.
+                let is_empty = self.c.nodes[at].disk_backlog_bytes() == 0;
+                let took = if is_empty {
+                    Duration::ZERO
+                } else {
+                    host.sync_time
+                };
+                host.sync = Some((self.c.now.after(took), last));
             }
         }
         let now = self.c.now.after(MS);
