@@ -17,8 +17,14 @@ const LOSS_PERCENT_MIN: f64 = 3.0;
 /// A link with fewer packets in the window has no meaningful loss rate.
 const PACKETS_MIN: u64 = 50;
 
+// Shorter durations are never outliers. All are in microseconds.
+const REQUEST_US_MIN: u64 = 50_000;
+const SYNC_US_MIN: u64 = 20_000;
+const LAG_US_MIN: u64 = 10_000;
+const ROUND_TRIP_US_MIN: u64 = 10_000;
+
 /// From this CPU usage, an event loop's own work explains its lag.
-const SATURATED_PERCENT: u8 = 70;
+const BUSY_PERCENT: u8 = 70;
 
 /// The lowest packet loss that can explain why a node does not respond at all.
 const SILENT_LOSS_PERCENT_MIN: f64 = 10.0;
@@ -81,11 +87,13 @@ impl NodeLatency {
             .filter(|(other, spec)| other.id != node.id && Some(&spec.region) == region)
             .collect();
         let mut outliers = duration_outliers(node, &peers);
-        let outgoing = typical_loss_percent(&stats.links);
-        // A paused or saturated node drops incoming packets itself, once its socket buffer is full.
-        let is_behind = outliers.contains(&LatencyFigure::EventLoopLag)
-            || stats.cpu_percent >= SATURATED_PERCENT;
-        let incoming = if is_behind {
+        let mut links = stats.links.clone();
+        links.retain(|link| {
+            let receiver = peers.iter().find(|(peer, _)| peer.id == link.peer);
+            !receiver.is_some_and(|(peer, _)| may_drop_packets(peer))
+        });
+        let outgoing = typical_loss_percent(&links);
+        let incoming = if may_drop_packets(node) {
             None
         } else {
             incoming_loss_percent(node, &peers)
@@ -122,7 +130,7 @@ impl NodeLatency {
         let has_slow_disk = self.is_outlier(LatencyFigure::Sync);
         let is_lagging = self.is_outlier(LatencyFigure::EventLoopLag)
             && (!has_slow_disk || sync_ms <= lag_ms * OUTLIER_FACTOR);
-        let cause = if is_lagging && cpu >= SATURATED_PERCENT {
+        let cause = if is_lagging && cpu >= BUSY_PERCENT {
             format!(
                 "saturated event loop ({lag_ms} ms lag at {cpu}% CPU). Look for hot keys with \
                  `quorate top`."
@@ -174,9 +182,16 @@ pub(crate) fn likely_cause_of_silence(node: NodeId, all: &[NodeStatus]) -> Optio
     }
     (stalled > links.len() / 2).then(|| {
         "Likely cause: process paused or starved of CPU (its peers get late or intermittent \
-         responses, without heavy packet loss). Check for CPU limits, swapping and restarts."
+         responses, without heavy packet loss). Check for CPU limits, swapping and restarts, and \
+         then for a slow or flapping link."
             .to_owned()
     })
+}
+
+/// Whether a node lags so much that its socket buffer may overflow. The packets that it then drops
+/// say nothing about the network.
+fn may_drop_packets(node: &NodeStatus) -> bool {
+    duration_us(node, LatencyFigure::EventLoopLag) >= Some(LAG_US_MIN)
 }
 
 /// Returns the lower median over a node's links, so that one slow peer of two does not count.
@@ -193,10 +208,10 @@ fn median_round_trip_us(stats: &LatencyStats) -> Option<u64> {
 /// Returns the durations that exceed both their floor and a multiple of the peers' median.
 fn duration_outliers(node: &NodeStatus, peers: &[(&NodeStatus, &NodeSpec)]) -> Vec<LatencyFigure> {
     let floors_us = [
-        (LatencyFigure::Requests, 50_000),
-        (LatencyFigure::Sync, 20_000),
-        (LatencyFigure::EventLoopLag, 10_000),
-        (LatencyFigure::RoundTrip, 10_000),
+        (LatencyFigure::Requests, REQUEST_US_MIN),
+        (LatencyFigure::Sync, SYNC_US_MIN),
+        (LatencyFigure::EventLoopLag, LAG_US_MIN),
+        (LatencyFigure::RoundTrip, ROUND_TRIP_US_MIN),
     ];
     let mut outliers = Vec::new();
     for (figure, floor_us) in floors_us {
@@ -227,7 +242,7 @@ fn duration_us(node: &NodeStatus, figure: LatencyFigure) -> Option<u64> {
 }
 
 /// Returns the loss that the peers see on their links to `node`, because only the sender of a
-/// packet notices its loss. It takes two machines, since a single one may be at fault itself.
+/// packet notices its loss. Each machine counts once.
 fn incoming_loss_percent(node: &NodeStatus, peers: &[(&NodeStatus, &NodeSpec)]) -> Option<f64> {
     let mut machines = BTreeSet::new();
     let mut links = Vec::new();
@@ -240,20 +255,21 @@ fn incoming_loss_percent(node: &NodeStatus, peers: &[(&NodeStatus, &NodeSpec)]) 
             links.push(*link);
         }
     }
-    if links.len() < 2 {
-        return None;
-    }
     typical_loss_percent(&links)
 }
 
 /// Returns the mean loss rate of the links, with each capped at twice the median. A minority of
-/// lossy links therefore hardly counts: the fault is at their other ends.
+/// lossy links therefore hardly counts: the fault is at their other ends. For the same reason, it
+/// takes two links.
 fn typical_loss_percent(links: &[PeerLinkStats]) -> Option<f64> {
     let mut rates: Vec<f64> = links
         .iter()
         .filter(|link| link.sent >= PACKETS_MIN)
         .map(|link| 100.0 * link.lost.min(link.sent) as f64 / link.sent as f64)
         .collect();
+    if rates.len() < 2 {
+        return None;
+    }
     rates.sort_unstable_by(f64::total_cmp);
     let cap = 2.0 * lower_median(&rates)?;
     let sum: f64 = rates.iter().map(|rate| rate.min(cap)).sum();

@@ -83,7 +83,7 @@ pub(crate) struct StatusArgs {
     #[arg(long, conflicts_with = "check_restart")]
     latency: bool,
 
-    /// Refresh at this interval until interrupted [default: 2]
+    /// Refresh until interrupted, every 2 seconds if no interval is given
     #[arg(
         long,
         value_name = "SECONDS",

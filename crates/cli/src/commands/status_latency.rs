@@ -45,7 +45,7 @@ pub(super) fn render(overview: &Overview, machines: &MachineMap, each_node: bool
         cells.extend(has_regions.then(|| first.region.clone()));
         cells.extend(figures(nodes));
         table.add_row(cells);
-        if let Some(cause) = first.latency.as_ref().and_then(NodeLatency::likely_cause) {
+        if let Some(cause) = worst_latency(nodes).and_then(NodeLatency::likely_cause) {
             let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
             let line = format!("{}: {cause}", machines.names(&names).join(", "));
             causes += &format!("\n{}", output::escape(&line));
@@ -57,6 +57,16 @@ pub(super) fn render(overview: &Overview, machines: &MachineMap, each_node: bool
         "Figures cover the last 10 s. No outliers."
     };
     format!("{}\n\n{legend}{causes}", table.trim_fmt())
+}
+
+/// Returns the figures of the node that has the longest delays.
+fn worst_latency<'a>(nodes: &[&'a NodeOverview]) -> Option<&'a NodeLatency> {
+    let latencies = nodes.iter().flat_map(|node| &node.latency);
+    latencies.max_by_key(|latency| {
+        latency.event_loop_lag_us
+            + latency.sync_us.unwrap_or(0)
+            + latency.round_trip_us.unwrap_or(0)
+    })
 }
 
 fn has_outliers(node: &NodeOverview) -> bool {
@@ -81,8 +91,8 @@ fn figures(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     };
     let duration = |us: Option<u64>, figure| cell(us.map(format_micros), figure);
     let rate = traffic()
-        .map(|stats| (stats.reads + stats.writes) / stats.seconds.max(1))
-        .reduce(u64::saturating_add);
+        .map(|stats| (stats.reads + stats.writes) as f64 / stats.seconds.max(1) as f64)
+        .reduce(|sum, rate| sum + rate);
     let p50 = traffic().map(|stats| stats.p50_us).max();
     let p99 = traffic().map(|stats| stats.p99_us).max();
     let sync = latencies().filter_map(|latency| latency.sync_us).max();
@@ -96,7 +106,7 @@ fn figures(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
         .reduce(f64::max);
     [
         nodes[0].state.display_name().to_owned(),
-        cell(rate.map(|rate| rate.to_string()), None),
+        cell(rate.map(|rate| format!("{rate:.0}")), None),
         duration(p50.filter(|us| *us > 0), None),
         duration(p99.filter(|us| *us > 0), Some(LatencyFigure::Requests)),
         duration(sync, Some(LatencyFigure::Sync)),

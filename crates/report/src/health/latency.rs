@@ -133,12 +133,24 @@ mod tests {
 
     #[test]
     fn mild_loss_one_bad_link_and_buffer_overflows_raise_no_warning() {
-        let changes: [fn(&mut ClusterStatus); 4] = [
+        let changes: [fn(&mut ClusterStatus); 6] = [
             |status| set_loss(status, 2, |_, _| true),
             |status| set_loss(status, 40, |from, to| from + to == 3),
             |status| {
                 set_loss(status, 20, |_, to| to == 2);
                 stats(status, 2).event_loop_lag_us = 40_000;
+            },
+            // All nodes are overloaded.
+            |status| {
+                set_loss(status, 20, |_, _| true);
+                for id in 1..=3 {
+                    stats(status, id).event_loop_lag_us = 40_000;
+                }
+            },
+            // Either end of the only measured link may be at fault.
+            |status| {
+                set_loss(status, 20, |from, to| from == 1 && to == 2);
+                stats(status, 1).links.truncate(1);
             },
             |status| {
                 for link in &mut stats(status, 2).links {

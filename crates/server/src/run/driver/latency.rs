@@ -154,6 +154,10 @@ fn summarize_link(peer: NodeId, samples: &[&ConnectionSample]) -> PeerLinkStats 
         congestion_events += sample.packets.congestion_events;
         round_trips.extend(sample.round_trip);
     }
+    // On a quiet link, a single event would already be a high rate.
+    if congestion_events < 2 {
+        link.lost = 0;
+    }
     link.lost = link.lost.min(congestion_events * LOST_PER_EVENT_MAX);
     round_trips.sort_unstable();
     let median = round_trips.get(round_trips.len() / 2);
@@ -189,7 +193,13 @@ impl Driver {
             cpu_time: Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default(),
             connections,
         });
-        self.latency.stats()
+        let mut stats = self.latency.stats()?;
+        // A sync that hangs is in no histogram yet.
+        let disk_lag = self.node.disk_lag();
+        if stats.sync_us.is_none() && disk_lag >= WINDOW {
+            stats.sync_us = Some(disk_lag.as_micros() as u64);
+        }
+        Some(stats)
     }
 
     /// Returns the peers whose links are measured: the monitored ones in this node's region, with
@@ -266,6 +276,6 @@ mod tests {
             };
             summarize_link(sample.peer, &[&sample]).lost
         };
-        assert_eq!([lost(1), lost(50)], [4, 100]);
+        assert_eq!([lost(1), lost(2), lost(50)], [0, 8, 100]);
     }
 }
