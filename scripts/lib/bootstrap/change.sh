@@ -246,7 +246,11 @@ probe_new_node() {
     if [ "${responds[$1]}" != yes ]; then
         diagnose_silent_node "$1"
     elif [[ -z $dead && ${state[$1]} != member ]]; then
-        overview=$("$quorate" status "${client[@]}" -o json 2>&1) || true
+        if ! overview=$("$quorate" status "${client[@]}" -o json 2>&1); then
+            reason=${overview:-The status is unknown.}
+            give_up_after $fault_grace_s "See --status, and repeat the command."
+            return 0
+        fi
         [[ ! $overview =~ $pattern ]] || return 0
         reason="$1 responds to this machine, but the members have not heard from it."
         give_up_after $fault_grace_s \

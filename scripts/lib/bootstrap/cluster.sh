@@ -106,7 +106,10 @@ probe_layout() {
     summary=$("$quorate" cluster progress "${client[@]}" 2>&1) || true
     if ! progress=$("$quorate" cluster progress "${client[@]}" -o json 2>&1); then
         reason=${progress:-The progress is unknown.}
-        diagnose_stopped_members
+        # While any node responds, the failure may be transient. A stopped member is then not its
+        # cause, and may be the node that --dead is about to remove.
+        refresh
+        contains yes "${responds[@]}" || diagnose_stopped_members
         give_up_after $fault_grace_s "See --status, and repeat the command."
         return 0
     fi
