@@ -159,8 +159,9 @@ probe_ready() {
     elif [[ $reason = *'state is waiting'* ]] && all_members_wait; then
         # The node's own hint is about peers that are down, and about new clusters.
         reason="No member has intact data: all data directories are empty or restored."
-        # A node takes up to three seconds to notice create-cluster or force-start.
-        give_up_after 3 \
+        # A node takes up to three seconds to notice create-cluster or force-start, and then writes
+        # to its disk. A new cluster on a slow machine must not get this verdict.
+        give_up_after 10 \
             "If they are empty, restore a backup into a new cluster (docs/operating/backups.md)." \
             "If they are restored, run 'quorate force-start' for the node with the newest data."
     else
