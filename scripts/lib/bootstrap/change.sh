@@ -241,6 +241,7 @@ start_replacements() {
 # Succeeds when this machine and the members can reach a new node. A layout change would stall
 # without the members, but the replacement of dead nodes does not wait for them.
 probe_new_node() {
+    # The members list a node that they have heard from, but that has not joined, in this note.
     local overview pattern='"code":"node_not_joined","severity":"info","nodes":\[[^]]*"'$1'"'
     refresh
     if [ "${responds[$1]}" != yes ]; then

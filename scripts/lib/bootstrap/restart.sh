@@ -39,7 +39,8 @@ restart_node() {
 
 needs_restart() { [ "${state[$1]}" = member ] && ! contains "${config[$1]}" "${restarted[@]}"; }
 
-# Whether a layout change is removing this node, or has removed it since the last `refresh`.
+# Whether a layout change is removing this node, or has removed it since the last `refresh`. The
+# pattern relies on the field order of `NodeProgress`.
 is_departing() {
     local progress
     progress=$("$quorate" cluster progress "${client[@]}" -o json 2>/dev/null) || return 1

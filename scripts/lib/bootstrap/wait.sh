@@ -17,7 +17,8 @@ readonly fault_grace_s=30
 # or when the probe gives up.
 #
 # A probe sets `reason` unless the condition holds, and calls `give_up_after` if waiting cannot
-# help. It does not use its exit code, so that `set -e` applies to it.
+# help. It "succeeds" by leaving `reason` empty, and always returns 0: it runs under `set -e`, so
+# any other exit code ends the script. The `diagnose_` functions are parts of probes.
 wait_for() {
     local timeout_s=$1 condition=$2 hint=$3 began=$SECONDS
     local reason remedy grace_s last_remedy='' remedy_since=0
@@ -45,7 +46,7 @@ wait_for() {
 }
 
 # give_up_after SECONDS REMEDY…: ends the wait once the probe has named this remedy for that long.
-# The first remedy of a probe counts.
+# If a probe calls this more than once, the first call wins.
 give_up_after() {
     [ -z "$remedy" ] || return 0
     grace_s=$1
