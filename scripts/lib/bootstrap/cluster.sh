@@ -134,7 +134,7 @@ probe_layout() {
 # command. There is no timeout, because moving the data can take days.
 await_layout() {
     wait_for 0 "no layout change is in progress" \
-        "The change stays in progress. Repeat the command to finish it." probe_layout "${1:-0}"
+        "This does not cancel a layout change. Repeat the command." probe_layout "${1:-0}"
 }
 
 # apply HINT OPTION…: shows the plan for these options of `quorate cluster plan`, with its warnings,
