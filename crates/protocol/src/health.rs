@@ -126,12 +126,14 @@ pub struct Slowness {
     pub response: Option<LatencyComparison>,
 }
 
+/// Shows the sync time, unless that is too short to explain the response time.
 impl fmt::Display for Slowness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "sync time {}", self.sync)?;
-        if let Some(response) = self.response {
-            write!(f, ", response time {response}")?;
+        match self.response {
+            Some(response) if response.node() > 3 * self.sync.node() => {
+                write!(f, "response time to other nodes {response}")
+            }
+            _ => write!(f, "sync time {}", self.sync),
         }
-        Ok(())
     }
 }

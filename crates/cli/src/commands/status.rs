@@ -36,6 +36,9 @@ const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
 /// The first warnings report which reads and writes are unavailable at the buckets' default
 /// quorums, and whether layout changes are possible. Only replicas eligible to serve or vote count.
 ///
+/// OWNS is the node's share of all replicas, HINTS counts the writes that it holds for other nodes,
+/// and REPAIRED is the age of its oldest anti-entropy comparison.
+///
 /// KEYS counts the live keys replicated on the node. Expired keys, and deleted keys in buckets
 /// other than `multi-value`, count until they are garbage collected. A ~ marks an estimate, shown
 /// until the node has counted its keys after startup.
@@ -51,7 +54,8 @@ const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
 /// To find out why requests are slow, use --latency. It shows each node's last 10 seconds: the rate
 /// and latency of client requests (REQ/S, P50, P99), the mean disk sync time (SYNC), the lag and
 /// CPU usage of the event loop (LOOP-LAG, CPU), and the round-trip time and packet loss within the
-/// region (RTT, LOSS). A * marks an outlier. A shared row shows the worst figures of its nodes.
+/// region (RTT, LOSS). A * marks an outlier of P99, SYNC, LOOP-LAG, RTT or LOSS. A shared row shows
+/// the worst figures of its nodes.
 #[derive(clap::Args)]
 pub(crate) struct StatusArgs {
     /// Exit with code 1 if any warning has a severity above `info`

@@ -10,7 +10,8 @@ const HEADINGS: [&str; 9] = [
     "STATE", "REQ/S", "P50", "P99", "SYNC", "LOOP-LAG", "CPU", "RTT", "LOSS",
 ];
 
-/// Renders the table, followed by the likely cause for each row with outliers.
+/// Renders the table, followed by the likely cause for each row with outliers, unless a warning
+/// states it.
 pub(super) fn render(overview: &Overview, machines: &MachineMap, each_node: bool) -> String {
     let has_machines = machines.has_multi_node_machine();
     let by_machine = has_machines && !each_node;
@@ -45,7 +46,12 @@ pub(super) fn render(overview: &Overview, machines: &MachineMap, each_node: bool
         cells.extend(has_regions.then(|| first.region.clone()));
         cells.extend(figures(nodes));
         table.add_row(cells);
-        if let Some(cause) = worst_latency(nodes).and_then(NodeLatency::likely_cause) {
+        if let Some(cause) = worst_latency(nodes).and_then(NodeLatency::likely_cause)
+            && !overview
+                .warnings
+                .iter()
+                .any(|it| it.message.contains(&cause))
+        {
             let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
             let line = format!("{}: {cause}", machines.names(&names).join(", "));
             causes += &format!("\n{}", output::escape(&line));
@@ -53,8 +59,10 @@ pub(super) fn render(overview: &Overview, machines: &MachineMap, each_node: bool
     }
     let legend = if overview.nodes.iter().any(has_outliers) {
         "Figures cover the last 10 s. A * marks an outlier."
+    } else if overview.nodes.iter().any(|node| node.latency.is_none()) {
+        "Figures cover the last 10 s. No outliers among the nodes that have figures."
     } else {
-        "Figures cover the last 10 s. No outliers."
+        "Figures cover the last 10 s. No outliers. To look for hot keys, run `quorate top`."
     };
     format!("{}\n\n{legend}{causes}", table.trim_fmt())
 }

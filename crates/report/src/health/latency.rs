@@ -196,6 +196,18 @@ mod tests {
     }
 
     #[test]
+    fn the_lost_connections_of_a_paused_node_are_no_network_partition() {
+        let found = overview(&["eu"; 3], |status| {
+            stats(status, 2).event_loop_lag_us = 800_000;
+            status.nodes[1].not_ready = Some("only 1 of 3 nodes are reachable".to_owned());
+            status.nodes[1].unreachable = vec!["node-1".to_owned(), "node-3".to_owned()];
+            status.nodes[2].unreachable = vec!["node-2".to_owned()];
+        });
+        let code = WarningCode::NodeNotReady;
+        assert_warning(&found.warnings, code, &["node-2"], &["paused"]);
+    }
+
+    #[test]
     fn a_uniformly_slow_region_has_no_outliers() {
         let found = overview(&["eu", "eu", "eu", "us", "us"], |status| {
             for id in [4, 5] {

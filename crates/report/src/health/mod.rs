@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use quorate_ring::Layout;
 
-use crate::latency::likely_cause_of_silence;
+use crate::latency::{LatencyFigure, likely_cause_of_silence};
 use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview, RegionState};
@@ -119,14 +119,16 @@ fn warnings(
             .with_nodes(&changing),
         );
     }
-    // Skip the warning for an unreachable peer if another warning covers it: the peer is down, or
-    // the link from the observer's region to the peer's region is down or saturated.
+    // Skip the warning for an unreachable peer if another warning covers it: the peer is down, one
+    // of the two is paused, or the link between their regions is down or saturated.
     let is_already_reported = |name: &str, observer: &NodeOverview| {
         nodes
             .iter()
             .find(|node| node.name == name)
             .is_some_and(|node| {
                 matches!(node.state, NodeState::Down | NodeState::Partitioned)
+                    || is_paused(node)
+                    || is_paused(observer)
                     || regions::is_link_down(links, &observer.region, &node.region)
                     || regions::is_saturated(links, &observer.region, &node.region)
             })
@@ -212,6 +214,13 @@ fn warnings(
     Warning::group_by_machine(&warnings, &machines)
 }
 
+/// Whether a node is not ready while its event loop lags. That explains its lost connections.
+fn is_paused(node: &NodeOverview) -> bool {
+    let latency = node.latency.as_ref();
+    node.state == NodeState::NotReady
+        && latency.is_some_and(|latency| latency.is_outlier(LatencyFigure::EventLoopLag))
+}
+
 /// Warns if a node cannot serve requests, as seen by the queried node. If all nodes of a machine
 /// are down, only the first one produces a warning, which covers the machine.
 fn unavailable_node_warning(
@@ -275,7 +284,10 @@ fn unavailable_node_warning(
             ),
         )),
         (_, Some(reason)) => {
-            let message = format!("{name} is not ready: {reason}.");
+            let message = match likely_cause {
+                Some(cause) if is_paused(node) => format!("{name} is not ready: {reason}. {cause}"),
+                _ => format!("{name} is not ready: {reason}."),
+            };
             Some(Warning::for_node(WarningCode::NodeNotReady, name, message).with_cause(reason))
         }
         _ => None,

@@ -426,7 +426,7 @@ fn a_slow_node_is_named_with_its_latencies_unless_it_is_unhealthy() {
         response: Some(latency(450_000, 800)),
     });
     let warnings = warnings_after_change(|status| status.nodes[2].slowness = slowness);
-    let facts = "sync time 300.0 ms (peers: 2.0 ms), response time 450.0 ms (peers: 0.8 ms)";
+    let facts = "is slow: sync time 300.0 ms (peers: 2.0 ms).";
     assert_warning(&warnings, Code::NodeSlow, &["node-3"], &[facts]);
 
     let warnings = warnings_after_change(|status| {

@@ -151,7 +151,7 @@ fn print_keys(summary: &Summary, duration: Duration) -> Result<(), Failure> {
     } else if summary.hidden_buckets.is_empty() {
         let rate = summary.other_key_requests_max as f64 / duration.as_secs_f64();
         output::line(&format!(
-            "No hot key on the sampled nodes: none had more than {} requests per second.",
+            "No hot key: the busiest key on the sampled nodes had at most {} requests per second.",
             format_rate(rate)
         ))?;
     }
