@@ -182,7 +182,7 @@ list_nodes() {
         else
             process="not running"
         fi
-        note "$node: ${state[$node]}, ${address[$node]}, $process"
+        note "$node: ${state[$node]}, ${address[$node]}, $process" 2>&1
     done
 }
 

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::status_latency;
 use super::status_view::StatusView;
 use crate::failure::Failure;
-use crate::options::ClusterArgs;
+use crate::options::{self, ClusterArgs};
 use crate::output::{self, Format};
 use crate::runtime;
 
@@ -90,13 +90,13 @@ pub(crate) struct StatusArgs {
     /// Refresh until interrupted, every 2 seconds if no interval is given
     #[arg(
         long,
-        value_name = "SECONDS",
+        value_name = "INTERVAL",
         num_args = 0..=1,
         default_missing_value = "2",
-        value_parser = clap::value_parser!(u64).range(1..),
+        value_parser = parse_watch_interval,
         conflicts_with_all = ["check", "check_restart"]
     )]
-    watch: Option<u64>,
+    watch: Option<Duration>,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -104,8 +104,8 @@ pub(crate) struct StatusArgs {
 
 impl StatusArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        if let Some(seconds) = self.watch {
-            return self.watch(Duration::from_secs(seconds), format);
+        if let Some(interval) = self.watch {
+            return self.watch(interval, format);
         }
         let overview = self.collect()?;
         if self.check_restart {
@@ -180,6 +180,14 @@ impl StatusArgs {
     }
 }
 
+fn parse_watch_interval(text: &str) -> Result<Duration, String> {
+    let interval = options::duration(text)?;
+    if interval < Duration::from_secs(1) {
+        return Err("interval too short: nodes update their figures once a second".to_owned());
+    }
+    Ok(interval)
+}
+
 fn parse_warning_code(text: &str) -> Result<WarningCode, &'static str> {
     serde_json::from_value(text.into())
         .map_err(|_| "unknown warning code; see docs/reference/warnings.md")
@@ -196,7 +204,10 @@ fn check_restart(
     match format {
         Format::Json => output::json(&json!({ "warnings": blockers }))?,
         Format::Table if blockers.is_empty() => output::line("Nothing blocks a node restart.")?,
-        Format::Table => output::warnings(&blockers)?,
+        Format::Table => {
+            output::warnings(&blockers)?;
+            output::remark("It is not safe to stop a node now.");
+        }
     }
     if blockers.is_empty() {
         Ok(())

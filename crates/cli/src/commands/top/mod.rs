@@ -17,7 +17,7 @@ use summary::{Load, SkippedNode, Summary};
 /// The table shortens longer keys to this many characters.
 const KEY_CHARS_MAX: usize = 60;
 
-const LOAD_HEADINGS: [&str; 4] = ["REQUESTS/S", "SHARE", "READS/S", "WRITES/S"];
+const LOAD_HEADINGS: [&str; 4] = ["REQ/S", "SHARE", "R/S", "W/S"];
 
 /// Show the busiest keys, buckets and credentials
 ///
