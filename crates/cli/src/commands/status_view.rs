@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_client::Client;
-use quorate_protocol::ClusterStatus;
+use quorate_protocol::{ClusterStatus, NodeStatus};
 use quorate_ring::{MachineReachability, NodeId};
 use tokio::time::timeout;
 
@@ -33,27 +33,61 @@ pub(super) struct StatusView {
 }
 
 impl StatusView {
-    /// Queries the first reachable node. If that node cannot reach a majority and was not selected
-    /// with `--endpoint`, also queries other nodes, and returns the view with the most responding
-    /// machines.
+    /// Queries the first reachable node. Unless that was selected with `--endpoint`, prefers the
+    /// view of another node if it is more complete.
     pub(super) async fn collect(cluster: &ClusterArgs) -> Result<StatusView, Failure> {
-        let mut best = StatusView::query(cluster.clone()).await?;
-        if !cluster.endpoints.is_empty() || best.has_majority() {
-            return Ok(best);
+        let first = StatusView::query(cluster.clone()).await?;
+        if !cluster.endpoints.is_empty() {
+            return Ok(first);
+        }
+        let widest = first.or_wider_view(cluster).await;
+        Ok(widest.or_view_of_newer_node(cluster).await)
+    }
+
+    /// If this view comes from version 0.2, asks a newer node instead. Version 0.2 drops the fields
+    /// that it does not know from all reports, such as the one for a corrupt block.
+    async fn or_view_of_newer_node(self, cluster: &ClusterArgs) -> StatusView {
+        let is_old = |node: &NodeStatus| node.release.starts_with("0.2.");
+        let reports = &self.status.nodes;
+        if !reports
+            .iter()
+            .any(|node| node.name == self.status.node && is_old(node))
+        {
+            return self;
+        }
+        let layout = self.client.layout();
+        let addresses: Vec<String> = reports
+            .iter()
+            .filter(|node| !is_old(node))
+            .filter_map(|node| Some(layout.node(NodeId(node.id))?.quic.clone()))
+            .take(ALTERNATIVES_MAX)
+            .collect();
+        for address in addresses {
+            if let Some(mut other) = StatusView::query_alternative(cluster, address).await
+                && !self.reachability().exceeds(&other.reachability())
+            {
+                other.seen_elsewhere = self.seen_elsewhere;
+                return other;
+            }
+        }
+        self
+    }
+
+    /// If this view lacks a majority, queries other nodes, and returns the view with the most
+    /// responding machines.
+    async fn or_wider_view(self, cluster: &ClusterArgs) -> StatusView {
+        let mut best = self;
+        if best.has_majority() {
+            return best;
         }
         let mut queries = FuturesUnordered::new();
         for address in best.alternative_addresses() {
-            let node = ClusterArgs {
-                config: cluster.config.clone(),
-                endpoints: vec![address],
-                client_region: None,
-            };
-            queries.push(timeout(ALTERNATIVE_TIMEOUT, StatusView::query(node)));
+            queries.push(StatusView::query_alternative(cluster, address));
         }
         let mut seen_elsewhere = BTreeSet::new();
         while let Some(result) = queries.next().await {
             // Skip a node that does not respond. The original status reports it as unreachable.
-            let Ok(Ok(mut other)) = result else {
+            let Some(mut other) = result else {
                 continue;
             };
             if other.reachability().exceeds(&best.reachability()) {
@@ -65,7 +99,17 @@ impl StatusView {
             }
         }
         best.seen_elsewhere = seen_elsewhere;
-        Ok(best)
+        best
+    }
+
+    async fn query_alternative(cluster: &ClusterArgs, address: String) -> Option<StatusView> {
+        let node = ClusterArgs {
+            config: cluster.config.clone(),
+            endpoints: vec![address],
+            client_region: None,
+        };
+        let result = timeout(ALTERNATIVE_TIMEOUT, StatusView::query(node)).await;
+        result.ok()?.ok()
     }
 
     async fn query(cluster: ClusterArgs) -> Result<StatusView, Failure> {

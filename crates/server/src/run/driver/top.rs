@@ -28,7 +28,8 @@ impl Driver {
                     tracing::info!(node, requester, ?duration, "sampling requests");
                     return;
                 }
-                "too many concurrent samples; retry when another `quorate top` has ended".to_owned()
+                "too many concurrent samples, possibly of interrupted commands; retry in a minute"
+                    .to_owned()
             }
         };
         let rejected = Response::Rejected(Rejection::InvalidArgument(reason));
