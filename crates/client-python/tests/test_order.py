@@ -144,6 +144,11 @@ def test_the_last_item_is_sold_once_in_a_partition(shop: Any, regions: list[str]
         shop.add_to_cart(eu, "ada", "tea")
         shop.add_to_cart(us, "bob", "tea")
         first, second = shop.buy(eu, "ada"), shop.buy(us, "bob")
+        # The home region has acknowledged the order, and replicates it asynchronously.
+        deadline = time.monotonic() + 30
+        while not us.bucket("shop-orders").get(second):
+            assert time.monotonic() < deadline, "the order has not reached its region"
+            time.sleep(0.01)
 
         cut_off("us")
         assert shop.finish(eu, first)
