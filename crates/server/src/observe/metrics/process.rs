@@ -57,8 +57,8 @@ pub(super) fn register(registry: &mut Registry) {
 }
 
 fn cpu_seconds() -> f64 {
-    let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    spent.tv_sec as f64 + spent.tv_nsec as f64 / 1e9
+    let spent = nix::time::ClockId::CLOCK_PROCESS_CPUTIME_ID.now();
+    spent.map_or(0.0, |spent| std::time::Duration::from(spent).as_secs_f64())
 }
 
 fn open_files() -> Option<u64> {

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use nix::time::ClockId;
 use quorate_protocol::{LatencyStats, PeerLinkStats};
 use quorate_ring::NodeId;
 use quorate_rocks::Distribution;
 use quorate_transport::PacketCounts;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::Driver;
 use crate::run::event::ConnectionId;
@@ -186,11 +186,12 @@ impl Driver {
             }
         }
         self.latency.packets = totals;
+        let cpu_time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
         self.latency.push(Sample {
             uptime,
             syncs: HistogramTotals::read(&self.metrics.storage.synced_us),
             lag: HistogramTotals::read(&self.metrics.work.event_loop_lag_seconds.0),
-            cpu_time: Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default(),
+            cpu_time: cpu_time.map_or(Duration::ZERO, Duration::from),
             connections,
         });
         let mut stats = self.latency.stats()?;
