@@ -20,13 +20,20 @@ fn await_healthy(cluster: &Cluster) {
 
 /// Waits until the status has these words, and returns it.
 fn await_status(cluster: &Cluster, words: &str) -> String {
-    let mut status = String::new();
+    await_output(cluster, "status", words)
+}
+
+/// Repeats a command until its output has these words, and returns that output.
+fn await_output(cluster: &Cluster, command: &str, words: &str) -> String {
+    let arguments: Vec<&str> = command.split(' ').collect();
+    let mut output = String::new();
     let has_words = wait_until(BOUND, || {
-        status = cluster.cli(&["status"]).text().to_owned();
-        status.contains(words)
+        let done = cluster.cli(&arguments);
+        output = format!("{}{}", done.text(), done.stderr);
+        output.contains(words)
     });
-    assert!(has_words, "{words:?} is not in {status}");
-    status
+    assert!(has_words, "{words:?} is not in {output}");
+    output
 }
 
 /// Three nodes, each with one key of an eventual bucket.
@@ -146,9 +153,8 @@ fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
     cluster.kill_node(2);
     fs::remove_dir_all(cluster.data_dir(2)).expect("the disk is lost");
     cluster.start_node(2);
-    await_status(&cluster, "[node_recovering]: node-2");
-    let plan = run(&cluster, 0, plan);
-    assert_says(&plan, "node-2 may have lost state");
+    // The CLI may ask node-1, which can take a moment longer to reconnect than node-2.
+    let plan = await_output(&cluster, plan, "node-2 may have lost state");
     let apply = plan
         .lines()
         .find_map(|line| line.strip_prefix("To apply, run: quorate "));
