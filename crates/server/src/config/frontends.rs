@@ -98,16 +98,15 @@ impl MergedSettings<'_> {
             routes: RouteScope::All,
             rejects_scripts: !self.redis_scripts()?,
         };
-        let is_protected = access.requires_token && certificate.is_some();
-        let allows_insecure = self.http_insecure()?;
         let listen = self.http_listen()?;
-        let admin_listen = self.admin_address(listen)?;
+        let admin = self
+            .admin_listen()?
+            .unwrap_or_else(|| default_admin_address(listen));
+        let admin_listen = (admin != listen).then_some(admin);
         let redis_listen = self.redis_listen()?;
-        if !is_protected && !allows_insecure {
-            self.require_loopback("http_listen", listen)?;
-            self.require_loopback("admin_listen", admin_listen.unwrap_or(listen))?;
-            self.require_loopback("redis_listen", redis_listen.unwrap_or(listen))?;
-        }
+        self.require_protection("http_listen", listen)?;
+        self.require_protection("admin_listen", admin)?;
+        self.require_protection("redis_listen", redis_listen.unwrap_or(listen))?;
         Ok(FrontendConfig {
             listen,
             admin_listen,
@@ -133,25 +132,14 @@ impl MergedSettings<'_> {
         })
     }
 
-    /// Returns the admin API address, or `None` if it equals the client address.
-    fn admin_address(&self, listen: SocketAddr) -> Result<Option<SocketAddr>, ConfigError> {
-        let admin = match self.admin_listen()? {
-            Some(admin) => admin,
-            None if listen.ip().is_loopback() => listen,
-            None => {
-                let port = listen
-                    .port()
-                    .checked_add(ADMIN_PORT_OFFSET)
-                    .unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
-                SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
-            }
-        };
-        Ok((admin != listen).then_some(admin))
-    }
-
-    /// Requires a loopback address. Applies to listeners that lack authentication or TLS.
-    fn require_loopback(&self, name: &'static str, address: SocketAddr) -> Result<(), ConfigError> {
-        if address.ip().is_loopback() {
+    /// Requires tokens and TLS for an address other than loopback, unless `http_insecure` is set.
+    pub(super) fn require_protection(
+        &self,
+        name: &'static str,
+        address: SocketAddr,
+    ) -> Result<(), ConfigError> {
+        let is_protected = self.http_authentication()? && self.http_certificate()?.is_some();
+        if self.http_insecure()? || is_protected || address.ip().is_loopback() {
             return Ok(());
         }
         Err(self.setting(name)?.invalid_value(
@@ -160,4 +148,16 @@ impl MergedSettings<'_> {
              private network",
         ))
     }
+}
+
+/// Returns the admin API address that `auto` stands for, given the address for HTTP clients.
+pub(super) fn default_admin_address(listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_loopback() {
+        return listen;
+    }
+    let port = listen
+        .port()
+        .checked_add(ADMIN_PORT_OFFSET)
+        .unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }

@@ -23,6 +23,8 @@ pub(super) enum Scope {
     Own,
     /// Like `Own`, and the value must also differ between nodes on the same machine.
     Unique,
+    /// The value applies to the whole process, so a `[nodes.NAME]` table cannot set it.
+    Machine,
 }
 
 /// The TOML type that a key accepts in addition to strings and integers.

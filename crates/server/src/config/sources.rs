@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::key::{Key, Scope, ValueKind};
+use super::machine::check_access_settings;
 use super::{ConfigError, KEYS, NodeConfig, SettingSource};
 
 /// The default address of a standalone gateway. It does not clash with the ports of `quorate dev`.
@@ -82,11 +83,16 @@ pub(super) fn load(
     check_unique_settings(&nodes)?;
     let test_interval = test_interval(&env)?;
     let nodes_in_process = nodes.len();
-    let nodes = nodes.into_iter().map(|settings| {
+    let nodes: Vec<_> = nodes
+        .into_iter()
+        .map(|settings| MergedSettings { path, settings })
+        .collect();
+    check_access_settings(&nodes)?;
+    let nodes = nodes.iter().map(|settings| {
         Ok(NodeConfig {
             test_interval,
             nodes_in_process,
-            ..MergedSettings { path, settings }.node_config()?
+            ..settings.node_config()?
         })
     });
     nodes.collect()
@@ -261,7 +267,13 @@ fn parse_table(
         let named = format!("{key_prefix}{name}");
         let text = to_setting_text(key, &value)
             .map_err(|reason| Setting::new(&named, &value, origin).invalid_value(reason))?;
-        settings.insert(key.name, Setting::new(named, text, origin));
+        let setting = Setting::new(named, text, origin);
+        if key.scope == Scope::Machine && !key_prefix.is_empty() {
+            return Err(setting.invalid_value(
+                "applies to all nodes of the file; set it above the [nodes.NAME] tables",
+            ));
+        }
+        settings.insert(key.name, setting);
     }
     Ok(settings)
 }

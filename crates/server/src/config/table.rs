@@ -13,7 +13,8 @@ use super::parse::{
 };
 use super::sources::MergedSettings;
 use super::{
-    BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network,
+    BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat,
+    MachineAddresses, Network,
 };
 use crate::host::colocated_nodes::ColocatedNodes;
 use crate::host::experiments::FaultInjectionClient;
@@ -61,6 +62,8 @@ macro_rules! settings {
             pub file: PathBuf,
             /// How the node serves HTTP and Redis clients.
             pub frontends: FrontendConfig,
+            /// The addresses that the node shares with the other nodes of its process.
+            pub machine: MachineAddresses,
             /// The settings for scheduled backups. `None` if they are disabled.
             pub backups: Option<BackupConfig>,
             /// The upper bound for an automatically sized block cache.
@@ -89,6 +92,7 @@ macro_rules! settings {
                     $($($key: std::convert::identity::<$field>(self.$key()?),)?)*
                     file: self.path.to_owned(),
                     frontends: self.frontends()?,
+                    machine: self.machine_addresses()?,
                     backups: self.backups()?,
                     auto_cache_bytes_max: usize::MAX,
                     test_interval: None,
@@ -116,6 +120,15 @@ settings! {
     redis_listen -> Option<SocketAddr> = or_none(address), Unique, default "none",
         "TCP listen address for Redis clients, such as \"127.0.0.1:6379\"; the http_* settings \
          also apply to Redis clients";
+    machine_http_listen -> Option<SocketAddr> = or_none(address), Machine, default "none",
+        "TCP listen address for HTTP that all nodes of this file share, such as \
+         \"127.0.0.1:7400\"";
+    machine_admin_listen -> Option<SocketAddr> = or_auto(address), Machine, default "auto",
+        "TCP listen address for the admin API and the metrics of all nodes of this file; auto: \
+         machine_http_listen if loopback, otherwise 127.0.0.1 with a port offset of 1000";
+    machine_redis_listen -> Option<SocketAddr> = or_none(address), Machine, default "none",
+        "TCP listen address for Redis clients that all nodes of this file share, such as \
+         \"127.0.0.1:6379\"";
     redis_scripts -> bool = flag, Shared, default "true",
         "allow Redis clients to run Lua scripts";
     advertise: Option<String> = or_none(public_address), Unique, default "none",

@@ -4,6 +4,7 @@
 //!   gateway.
 //! - `driver` is the event loop, and `event` its queue.
 //! - `peers`, `frontends` with `backend`, and `host_sample` fill the queue.
+//! - `machine` has what the nodes of one machine share.
 //! - `data_dir` opens the storage, `access` caches the credentials, and `backups` runs scheduled
 //!   backups.
 
@@ -15,6 +16,7 @@ mod driver;
 mod event;
 mod frontends;
 mod host_sample;
+mod machine;
 pub(crate) mod node;
 pub(crate) mod nodes;
 mod peers;

@@ -34,6 +34,7 @@ use super::driver::{Driver, DriverConfig};
 use super::event::{Event, EventSender};
 use super::frontends::{self, Listeners};
 use super::host_sample;
+use super::machine::{Machine, Machines};
 use super::peers::clients::{self, ClientLimits, RequestLimits};
 use super::peers::gossip::{self, GossipTransport, LocalGossipState};
 use super::peers::links::{self, ReconnectPolicy};
@@ -97,7 +98,15 @@ impl RunningNode {
     /// # Errors
     ///
     /// Any [`StartError`].
-    pub fn start(mut config: NodeConfig) -> Result<RunningNode, StartError> {
+    pub fn start(config: NodeConfig) -> Result<RunningNode, StartError> {
+        RunningNode::start_in(Machines::default(), config)
+    }
+
+    /// Like [`RunningNode::start`], in a process that may run other nodes.
+    pub(super) fn start_in(
+        machines: Machines,
+        mut config: NodeConfig,
+    ) -> Result<RunningNode, StartError> {
         let limit =
             open_files::raise_and_check().map_err(|limit| StartError::OpenFiles { limit })?;
         // Divide the file descriptor limit among the nodes of this process.
@@ -121,7 +130,7 @@ impl RunningNode {
         let thread = std::thread::Builder::new()
             .name(name.clone())
             .spawn(move || {
-                let result = run(config, own_events, queue, &report);
+                let result = run(config, &machines, own_events, queue, &report);
                 end.send_replace(Some(result.map_err(|error| {
                     let failure = NodeFailure(error.to_string());
                     // If a successful start was already reported, the caller never receives this
@@ -238,6 +247,7 @@ type StartReporter = SyncSender<Result<ListenAddresses, StartError>>;
 /// The body of the node's thread. Each iteration starts the node, runs it, and closes its database.
 fn run(
     mut config: NodeConfig,
+    machines: &Machines,
     events: EventSender,
     mut queue: UnboundedReceiver<Event>,
     report: &StartReporter,
@@ -253,6 +263,7 @@ fn run(
             catch_unwind(AssertUnwindSafe(|| {
                 run_once(
                     validated,
+                    machines.of(validated),
                     &events,
                     &mut queue,
                     report,
@@ -336,6 +347,7 @@ fn should_retry(error: &StartError, is_first: bool, has_colocated_nodes: bool) -
 /// should be reopened. `started` receives the addresses once the node listens.
 fn run_once(
     checked: &ValidatedConfig,
+    machine: Arc<Machine>,
     events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
     report: &StartReporter,
@@ -389,7 +401,15 @@ fn run_once(
             marker,
             backoff,
         };
-        Box::pin(serve(checked, core, sockets, events.clone(), queue)).await
+        Box::pin(serve(
+            checked,
+            machine,
+            core,
+            sockets,
+            events.clone(),
+            queue,
+        ))
+        .await
     })
 }
 
@@ -507,6 +527,7 @@ struct Sockets {
 /// whether the node stopped only to reopen its database.
 async fn serve(
     checked: &ValidatedConfig,
+    _machine: Arc<Machine>,
     core: Core,
     sockets: Sockets,
     events: EventSender,

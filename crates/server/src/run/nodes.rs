@@ -2,6 +2,7 @@
 
 use std::task::Poll;
 
+use super::machine::Machines;
 use super::node::{NodeFailure, RunningNode};
 use super::start_error::StartError;
 use crate::config::NodeConfig;
@@ -12,6 +13,7 @@ use crate::host::colocated_nodes::ColocatedNodes;
 pub struct NodeGroup {
     nodes: Vec<RunningNode>,
     colocated_nodes: Option<ColocatedNodes>,
+    machines: Machines,
 }
 
 /// The start error of one node in a group. No node is left running.
@@ -40,13 +42,16 @@ impl NodeGroup {
         for config in &mut configs {
             config.colocated_nodes = colocated_nodes.clone();
         }
+        let machines = Machines::default();
         let started: Vec<_> = std::thread::scope(|scope| {
             let threads: Vec<_> = configs
                 .into_iter()
                 .map(|config| {
+                    let machines = machines.clone();
                     scope.spawn(move || {
                         let node = config.name.clone();
-                        RunningNode::start(config).map_err(|source| NodeStartError { node, source })
+                        RunningNode::start_in(machines, config)
+                            .map_err(|source| NodeStartError { node, source })
                     })
                 })
                 .collect();
@@ -66,6 +71,7 @@ impl NodeGroup {
         Ok(NodeGroup {
             nodes,
             colocated_nodes,
+            machines,
         })
     }
 
@@ -115,7 +121,8 @@ impl NodeGroup {
     /// [`StartError`]. The other nodes keep running.
     pub(crate) fn start_node(&mut self, mut config: NodeConfig) -> Result<(), StartError> {
         config.colocated_nodes = self.colocated_nodes.clone();
-        self.nodes.push(RunningNode::start(config)?);
+        self.nodes
+            .push(RunningNode::start_in(self.machines.clone(), config)?);
         Ok(())
     }
 

@@ -1,0 +1,115 @@
+//! The addresses that all nodes of a machine share.
+
+use std::net::SocketAddr;
+
+use super::ConfigError;
+use super::frontends::default_admin_address;
+use super::sources::MergedSettings;
+
+/// The settings that decide what a client of a machine address may do. Any node may get the
+/// client's connection, so all nodes must agree on them.
+const ACCESS_KEYS: [&str; 7] = [
+    "http_authentication",
+    "http_certificate",
+    "http_key",
+    "http_insecure",
+    "http_hosts",
+    "http_origins",
+    "redis_scripts",
+];
+
+/// The TCP addresses at which a process serves clients through any of its nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MachineAddresses {
+    /// The address for HTTP clients.
+    pub http: Option<SocketAddr>,
+    /// The address for metrics and the admin API. If it is `None`, `http` serves them.
+    pub admin: Option<SocketAddr>,
+    /// The address for Redis clients.
+    pub redis: Option<SocketAddr>,
+}
+
+impl MachineAddresses {
+    /// The configured addresses, each with its configuration key.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> + use<> {
+        let addresses = [
+            ("machine_http_listen", self.http),
+            ("machine_admin_listen", self.admin),
+            ("machine_redis_listen", self.redis),
+        ];
+        addresses
+            .into_iter()
+            .filter_map(|(key, address)| Some((key, address?)))
+    }
+
+    /// Whether no address is configured.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+}
+
+impl MergedSettings<'_> {
+    /// Parses the machine addresses, and applies the security rules of a node's addresses to them.
+    pub(super) fn machine_addresses(&self) -> Result<MachineAddresses, ConfigError> {
+        let http = self.machine_http_listen()?;
+        let admin = self
+            .machine_admin_listen()?
+            .or(http.map(default_admin_address));
+        let addresses = MachineAddresses {
+            http,
+            admin: admin.filter(|admin| Some(*admin) != http),
+            redis: self.machine_redis_listen()?,
+        };
+        let own = self.frontends()?;
+        let own_addresses = [
+            ("http_listen", Some(own.listen)),
+            ("admin_listen", own.admin_listen),
+            ("redis_listen", own.redis_listen),
+        ];
+        for (key, address) in addresses.iter() {
+            self.require_protection(key, address)?;
+            for (own_key, own_address) in own_addresses {
+                if own_address.is_some_and(|own| is_same_socket(own, address)) {
+                    let node = self.name()?;
+                    return Err(self.setting(key)?.invalid_value(format!(
+                        "port {} is also used by {own_key} of {node}; choose another port",
+                        address.port()
+                    )));
+                }
+            }
+        }
+        Ok(addresses)
+    }
+}
+
+/// Whether the two addresses cannot be bound at the same time.
+fn is_same_socket(a: SocketAddr, b: SocketAddr) -> bool {
+    let is_same_ip = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() != 0 && a.port() == b.port() && is_same_ip
+}
+
+/// Checks that nodes which share an address agree on [`ACCESS_KEYS`].
+pub(super) fn check_access_settings(nodes: &[MergedSettings<'_>]) -> Result<(), ConfigError> {
+    let Some((first, others)) = nodes.split_first() else {
+        return Ok(());
+    };
+    if first.machine_addresses()?.is_empty() {
+        return Ok(());
+    }
+    for key in ACCESS_KEYS {
+        let expected = first.setting(key)?.text;
+        for other in others {
+            let setting = other.setting(key)?;
+            if setting.text != expected {
+                return Err(setting.invalid_value(format!(
+                    "{} has this value and {} has \"{expected}\", but they share a machine \
+                     address; set {key} once, above the [nodes.NAME] tables",
+                    other.name()?,
+                    first.name()?
+                )));
+            }
+        }
+    }
+    Ok(())
+}
