@@ -239,7 +239,8 @@ fn gateway_imports_follow_the_layers() {
         "gateway",
         "routes",
         "authentication http2",
-        "dispatch serve",
+        "dispatch",
+        "serve",
     ];
     assert_layers("gateway", &["http"], http);
 }
@@ -296,7 +297,7 @@ fn server_imports_follow_the_layers() {
     let run = &[
         "access event saturated_flows revocations start_error",
         "backend data_dir frontends host_sample peers",
-        "backups supervision",
+        "backups machine supervision",
         "driver",
         "node standalone_gateway",
         "nodes",

@@ -1,4 +1,4 @@
-//! Protocol frontends: the REST API over HTTP (RFC 9110), and RESP for Redis ([`serve_redis`]).
+//! Protocol frontends: the REST API over HTTP (RFC 9110), and RESP for Redis ([`RedisFrontend`]).
 //!
 //! [`router`] translates HTTP requests into [`quorate_protocol::Request`]s, passes them to a
 //! [`Backend`], and translates its [`quorate_protocol::Response`]s into HTTP responses. Quorums,
@@ -24,7 +24,7 @@
 //! | `GET /v1/buckets` | 200 with every bucket that was created |
 //! | `GET`, `HEAD`, `PUT /v1/buckets/B` | 200 with its properties |
 //! | `DELETE /v1/buckets/B?confirm=B` | 204: the bucket and everything in it is dropped |
-//! | `GET /healthz` | 200 while the process is alive |
+//! | `GET /healthz` | 200 while the process is alive, and no thread of a machine hangs |
 //! | `GET /readyz` | 200, or 503 with the reason |
 //! | `GET /v1/cluster` | the nodes, their status, and current problems |
 //! | `GET /v1/cluster/layout` | the layout |
@@ -76,13 +76,15 @@ mod shared;
 
 pub use http::dispatch::router;
 pub use http::request::request_id::REQUEST_ID;
-pub use http::serve::serve;
-pub use redis::{CommandCount, Outcome, RedisStats, pop_reply_bytes_max, serve_redis};
-pub use shared::access::{AccessRules, RouteScope};
-pub use shared::backend::{Backend, BoxFuture, Experiment, RequestSource, experiments_unsupported};
-pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};
+pub use http::serve::HttpFrontend;
+pub use redis::{CommandCount, Outcome, RedisFrontend, RedisStats, pop_reply_bytes_max};
+pub use shared::access::{AccessRules, REJECTION_DELAY, RouteScope};
+pub use shared::backend::{
+    Backend, BoxFuture, Experiment, MachineProbe, RequestSource, experiments_unsupported,
+};
+pub use shared::connections::{ACCEPT_PAUSE, ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
-pub use shared::listener::Listener;
+pub use shared::listener::{AcceptedConnection, ConnectionQueue, Listener};
 pub use shared::quotas::{QuotaExceeded, Quotas};
 pub use shared::resource_pool::{ResourcePermit, ResourcePool};
 pub use shared::tls::ServerTls;

@@ -409,3 +409,12 @@ pub struct RecordCacheStats {
     /// Writes to a large record, and reads of a cached one, that had to visit all its items.
     pub unindexed_operations: u64,
 }
+
+/// What a frontend must know about a bucket to send its requests to another node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BucketRoute {
+    /// The rule that maps the bucket's keys to partitions.
+    pub grouping: quorate_crdt::KeyGrouping,
+    /// The generation and version of the bucket's entry. A later entry compares greater.
+    pub revision: (u32, u64),
+}

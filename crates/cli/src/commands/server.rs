@@ -91,6 +91,7 @@ impl ServerArgs {
         let configs =
             NodeConfig::load_all(&self.config, environment(), self.keys.0).map_err(Failure::new)?;
         if self.check_config {
+            NodeConfig::check_machine(&configs).map_err(Failure::new)?;
             let checked = configs.iter().map(NodeConfig::check);
             let explained: Result<Vec<String>, _> =
                 checked.map(|c| c.map(|c| c.to_string())).collect();

@@ -29,7 +29,7 @@ use super::response::date::date_header;
 use super::response::render::{self, JSON};
 use super::routes::table::Route;
 use super::routes::{
-    batch, buckets, cluster, experiment, keys, listing, locks, openapi, repair, watch,
+    batch, buckets, cluster, experiment, keys, listing, locks, openapi, probes, repair, watch,
 };
 use crate::shared::access::{AccessRules, RequestCredential};
 use crate::shared::backend::{Backend, unix_time};
@@ -61,6 +61,15 @@ struct Shared {
 /// with its timer enabled.
 pub fn router(backend: Arc<dyn Backend>, limits: Limits, access: AccessRules) -> Router {
     let gateway = Gateway::new(Arc::clone(&backend), limits);
+    router_for(backend, gateway, access)
+}
+
+/// Like [`router`], with the limits and quotas of an existing `gateway`.
+pub(super) fn router_for(
+    backend: Arc<dyn Backend>,
+    gateway: Gateway,
+    access: AccessRules,
+) -> Router {
     let cors = (!access.origins.is_empty()).then(|| access.cors_layer());
     let shared = Shared {
         backend,
@@ -232,7 +241,7 @@ async fn handle_request(
         Route::GetBucket(name) => buckets::get(backend, parts, name).await,
         Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
-        Route::Metrics => cluster::metrics(backend, parts),
+        Route::Metrics => cluster::metrics(gateway, parts),
         Route::Overview => cluster::get_overview(backend, parts).await,
         Route::Layout => Ok(render::ok(
             JSON,
@@ -243,18 +252,11 @@ async fn handle_request(
         Route::Repair => repair::handle_repair(backend, parts).await,
         Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
-        Route::Health => Ok(build_plain_text_response("alive\n")),
-        Route::Readiness => match backend.ready() {
-            Ok(()) => Ok(build_plain_text_response("ready\n")),
-            Err(reason) => Err(Problem::new(ProblemKind::NotReady, reason)),
-        },
+        Route::Health => probes::liveness(gateway),
+        Route::Readiness => probes::readiness(gateway, parts),
         Route::OpenApi => Ok(openapi::respond()),
         Route::Console(file) => Ok(file.respond()),
     }
-}
-
-fn build_plain_text_response(text: &'static str) -> HttpResponse {
-    render::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text)
 }
 
 /// Resolves a request's route, applies load shedding, and rejects inputs that the route does not

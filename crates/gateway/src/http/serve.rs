@@ -23,10 +23,13 @@ use tokio_util::io::InspectReader;
 use tower::ServiceExt as _;
 
 use super::connection_memory::{ConnectionMemory, RequestMemory};
-use super::gateway::ShutdownSignal;
+use super::dispatch::router_for;
+use super::gateway::{Gateway, ShutdownSignal};
 use super::http2;
+use crate::shared::access::{AccessRules, RouteScope};
+use crate::shared::backend::Backend;
 use crate::shared::connections::{
-    ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
+    ConnectionPool, ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
 };
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
@@ -48,48 +51,90 @@ const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     \r\n\
     too many connections to this node or from this address; reuse existing connections.\n";
 
-/// Accepts and serves connections until `shutdown` completes, then drains them: every further
-/// response announces that its connection will close, idle connections are closed after half a
-/// second, and in-flight requests get up to [`DRAIN_TIME_MAX`] to finish. Any remaining connections
-/// end with the runtime.
-///
-/// With `tls`, serves HTTP/1.1 and HTTP/2 over TLS; otherwise, plain HTTP/1.1.
-///
-/// Pass the same `limits` as to the router. Requires a tokio runtime with I/O and timer enabled.
-pub async fn serve<F>(
-    listener: impl Into<Listener>,
-    tls: Option<Arc<ServerTls>>,
-    router: Router,
-    limits: Limits,
-    stats: Arc<ConnectionStats>,
-    shutdown: F,
-) where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let graceful = GracefulShutdown::new();
-    // Each connection holds a receiver, through which it learns of the shutdown.
-    let (shutdown_sender, closing) = watch::channel(false);
-    let memory = RequestMemory::new(&limits);
-    let on_accept = |stream, client, slot| {
-        let server = Server {
-            router: &router,
-            limits: &limits,
-            tls: &tls,
-            closing: &closing,
-            memory: &memory,
+/// An HTTP frontend. It may serve several addresses, which then share its limits and quotas.
+pub struct HttpFrontend {
+    backend: Arc<dyn Backend>,
+    gateway: Gateway,
+    access: AccessRules,
+    connections: ConnectionPool,
+    memory: Arc<RequestMemory>,
+}
+
+impl HttpFrontend {
+    /// Creates a frontend that passes requests to `backend`, for the clients that `access` allows.
+    #[must_use]
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        limits: Limits,
+        access: AccessRules,
+        stats: Arc<ConnectionStats>,
+    ) -> HttpFrontend {
+        HttpFrontend {
+            connections: ConnectionPool::new(&limits, stats),
+            memory: RequestMemory::new(&limits),
+            gateway: Gateway::new(Arc::clone(&backend), limits),
+            backend,
+            access,
+        }
+    }
+
+    /// Serves `routes` at one address until `shutdown` completes, then drains its connections:
+    /// every further response announces that its connection will close, idle connections are closed
+    /// after half a second, and in-flight requests get up to [`DRAIN_TIME_MAX`] to finish. Any
+    /// remaining connections close after their current request, or with the runtime.
+    ///
+    /// With `tls`, serves HTTP/1.1 and HTTP/2 over TLS; otherwise, plain HTTP/1.1.
+    ///
+    /// Requires a tokio runtime with I/O and timer enabled.
+    pub async fn serve(
+        &self,
+        listener: Listener,
+        tls: Option<Arc<ServerTls>>,
+        routes: RouteScope,
+        shutdown: impl Future<Output = ()>,
+    ) {
+        let mut gateway = self.gateway.clone();
+        gateway.is_machine_address = listener.is_machine_address();
+        let access = AccessRules {
+            routes,
+            ..self.access.clone()
         };
-        serve_connection(stream, client, slot, server, graceful.watcher())
-    };
-    let too_many = tls.is_none().then_some(TOO_MANY);
-    accept(listener, &limits, &stats, too_many, shutdown, on_accept).await;
-    drop(closing);
-    shutdown_sender.send_replace(true);
-    let _ = tokio::time::timeout(IDLE_TIME_MAX, shutdown_sender.closed()).await;
-    if tokio::time::timeout(DRAIN_TIME_MAX, graceful.shutdown())
-        .await
-        .is_err()
-    {
-        tracing::warn!("shutdown drain timed out after {DRAIN_TIME_MAX:?} with requests in flight");
+        let router = router_for(Arc::clone(&self.backend), gateway, access);
+        let limits = &self.gateway.limits;
+        let graceful = GracefulShutdown::new();
+        // Each connection holds a receiver, through which it learns of the shutdown.
+        let (shutdown_sender, closing) = watch::channel(false);
+        let on_accept = |stream, client, slot| {
+            let server = Server {
+                router: &router,
+                limits,
+                tls: &tls,
+                closing: &closing,
+                memory: &self.memory,
+            };
+            serve_connection(stream, client, slot, server, graceful.watcher())
+        };
+        let too_many = tls.is_none().then_some(TOO_MANY);
+        accept(
+            listener,
+            limits,
+            &self.connections,
+            too_many,
+            shutdown,
+            on_accept,
+        )
+        .await;
+        drop(closing);
+        shutdown_sender.send_replace(true);
+        let _ = tokio::time::timeout(IDLE_TIME_MAX, shutdown_sender.closed()).await;
+        if tokio::time::timeout(DRAIN_TIME_MAX, graceful.shutdown())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "shutdown drain timed out after {DRAIN_TIME_MAX:?} with requests in flight"
+            );
+        }
     }
 }
 

@@ -24,6 +24,6 @@ mod pubsub;
 mod stats;
 mod store;
 
-pub use connection::serve::serve_redis;
+pub use connection::serve::RedisFrontend;
 pub use stats::{CommandCount, Outcome, RedisStats};
 pub use store::pop_reply_bytes_max;

@@ -7,13 +7,13 @@ use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
-use super::backend::{Backend, Experiment, RequestSource, unix_time};
+use super::backend::{Backend, Experiment, MachineProbe, RequestSource, unix_time};
 use super::resource_pool::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 use super::run_queue::{self, InFlightGuard};
 
 /// Response delay for a request that is shed without queueing. Without it, clients that retry
 /// immediately would keep the thread busy with rejections.
-const REJECTION_DELAY: Duration = Duration::from_millis(20);
+pub const REJECTION_DELAY: Duration = Duration::from_millis(20);
 
 /// The access policy of a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -149,6 +149,11 @@ impl RestrictedBackend {
     /// Checks whether the backend can serve requests. This requires no role.
     pub(crate) fn ready(&self) -> Result<(), String> {
         self.backend.ready()
+    }
+
+    /// Checks all nodes of the backend's process. This requires no role.
+    pub(crate) fn probe_machine(&self, probe: MachineProbe) -> Result<(), String> {
+        self.backend.probe_machine(probe)
     }
 
     fn credential_name(&self) -> Option<&str> {
@@ -312,6 +317,12 @@ impl RestrictedBackend {
     pub(crate) fn metrics(&self) -> Result<String, Rejection> {
         self.check_metrics()?;
         self.backend.metrics()
+    }
+
+    /// The metrics of all nodes of the machine, if the token allows reading them.
+    pub(crate) fn machine_metrics(&self) -> Result<String, Rejection> {
+        self.check_metrics()?;
+        self.backend.machine_metrics()
     }
 
     /// Checks that the token allows reading metrics.

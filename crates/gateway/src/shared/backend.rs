@@ -23,6 +23,17 @@ pub struct RequestSource {
     pub frontend_time: Duration,
 }
 
+/// A condition on the nodes of a machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MachineProbe {
+    /// No node's thread hangs.
+    NoneHangs,
+    /// At least one node is ready.
+    AnyReady,
+    /// Every node is ready.
+    AllReady,
+}
+
 /// Executes requests. Implemented by an in-process node and by a client of a remote cluster.
 ///
 /// The gateway uses a trait object rather than a type parameter, to avoid compiling all its code
@@ -77,6 +88,17 @@ pub trait Backend: Send + Sync + 'static {
     /// A human-readable reason, which `/readyz` returns.
     fn ready(&self) -> Result<(), String>;
 
+    /// Checks all nodes of the backend's process.
+    ///
+    /// # Errors
+    /// A human-readable reason that names the nodes.
+    fn probe_machine(&self, probe: MachineProbe) -> Result<(), String> {
+        match probe {
+            MachineProbe::NoneHangs => Ok(()),
+            MachineProbe::AnyReady | MachineProbe::AllReady => self.ready(),
+        }
+    }
+
     /// Starts the `wanted` fault injection experiment, if any. Returns the current experiment.
     ///
     /// # Errors
@@ -98,6 +120,14 @@ pub trait Backend: Send + Sync + 'static {
         Err(Rejection::NotFound(MissingResource::Other(
             message.to_owned(),
         )))
+    }
+
+    /// Like [`Backend::metrics`], for all nodes of the backend's process.
+    ///
+    /// # Errors
+    /// See [`Backend::metrics`].
+    fn machine_metrics(&self) -> Result<String, Rejection> {
+        self.metrics()
     }
 
     /// The credential that a bearer token belongs to.

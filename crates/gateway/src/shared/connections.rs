@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::limits::Limits;
 use super::listener::Listener;
-use super::resource_pool::{ClientAddress, ResourcePermit};
+use super::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 use super::run_queue::RunQueue;
 
 /// The grace period for requests in flight at shutdown. It exceeds the default request timeout, so
@@ -30,7 +30,7 @@ pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The backoff after `accept` fails for lack of file descriptors. The connection remains in the
 /// listen backlog, so an immediate retry would fail again.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A frontend logs at most one rejected connection in this time.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -279,6 +279,23 @@ impl ProvisionalConnections {
     }
 }
 
+/// The connection limit and the scheduler that all addresses of a frontend share.
+pub(crate) struct ConnectionPool {
+    slots: Arc<ResourcePool>,
+    run_queue: Arc<RunQueue>,
+    stats: Arc<ConnectionStats>,
+}
+
+impl ConnectionPool {
+    pub(crate) fn new(limits: &Limits, stats: Arc<ConnectionStats>) -> ConnectionPool {
+        ConnectionPool {
+            slots: limits.new_connection_pool(),
+            run_queue: Arc::default(),
+            stats,
+        }
+    }
+}
+
 /// Accepts connections until `shutdown` completes. The future that `connect` returns serves a
 /// connection through [`OpenConnection::serve`], in a task under the frontend's [`RunQueue`].
 ///
@@ -286,16 +303,18 @@ impl ProvisionalConnections {
 /// It is `None` for TLS listeners, whose clients could not read plain text. If `accept` fails (too
 /// many open files), the loop backs off and retries.
 pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
-    listener: impl Into<Listener>,
+    mut listener: Listener,
     limits: &Limits,
-    stats: &Arc<ConnectionStats>,
+    pool: &ConnectionPool,
     too_many: Option<&'static str>,
     shutdown: impl Future<Output = ()>,
     mut connect: impl FnMut(TcpStream, ClientAddress, Arc<OpenConnection>) -> F,
 ) {
-    let run_queue = Arc::new(RunQueue::default());
-    let mut listener = listener.into();
-    let slots = limits.new_connection_pool();
+    let ConnectionPool {
+        slots,
+        run_queue,
+        stats,
+    } = pool;
     let mut provisional = ProvisionalConnections {
         connections: Vec::new(),
         max: (limits.connections_max / 8).clamp(16, 128),
@@ -304,8 +323,10 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            // After a shutdown, leave a machine's queue to the loop that has taken it over.
+            biased;
             () = &mut shutdown => return,
+            accepted = listener.accept() => accepted,
         };
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use quorate_gateway::{ConnectionStats, Limits, ServerTls};
+use quorate_gateway::{AccessRules, ConnectionStats, Limits, RouteScope, ServerTls};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::oneshot;
@@ -48,13 +48,16 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
-        let router = http.router.clone();
         let traffic = Arc::new(ConnectionStats::default());
         let stops = async {
             let _ = stopped.await;
         };
-        let serving = quorate_gateway::serve(listener, tls, router, limits, traffic.clone(), stops);
-        let ended = tokio::spawn(serving);
+        let frontend = http.frontend(limits, AccessRules::default(), traffic.clone());
+        let ended = tokio::spawn(async move {
+            frontend
+                .serve(listener.into(), tls, RouteScope::All, stops)
+                .await;
+        });
         Server {
             http,
             address,

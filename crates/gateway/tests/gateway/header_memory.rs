@@ -9,7 +9,7 @@ use futures_util::future::{join_all, select_all};
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Limits, ServerTls};
+use quorate_gateway::{AccessRules, Limits, RouteScope, ServerTls};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -48,18 +48,17 @@ impl Server {
             requires_token: true,
             ..AccessRules::default()
         };
-        let http = TestGateway::with_rules(limits.clone(), rules);
+        let http = TestGateway::with_rules(limits.clone(), rules.clone());
         let token = http.store.token("shop", grant(&[Role::Write], None));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(quorate_gateway::serve(
-            listener,
-            tls,
-            http.router,
-            limits,
-            Arc::default(),
-            std::future::pending(),
-        ));
+        let frontend = http.frontend(limits, rules, Arc::default());
+        let never = std::future::pending();
+        tokio::spawn(async move {
+            frontend
+                .serve(listener.into(), tls, RouteScope::All, never)
+                .await;
+        });
         Server {
             address,
             authorization: format!("Bearer {token}"),

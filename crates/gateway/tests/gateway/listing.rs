@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quorate_gateway::Limits;
+use quorate_gateway::{AccessRules, Limits, RouteScope};
 use quorate_protocol::{KeyResponse, Quorum, Rejection, Request, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -245,15 +245,13 @@ async fn an_aborted_stream_ends_with_an_error_line() {
     http.store.script_after(1_501, fails);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let router = http.router.clone();
-    tokio::spawn(quorate_gateway::serve(
-        listener,
-        None,
-        router,
-        Limits::default(),
-        Arc::default(),
-        std::future::pending(),
-    ));
+    let frontend = http.frontend(Limits::default(), AccessRules::default(), Arc::default());
+    let never = std::future::pending();
+    tokio::spawn(async move {
+        frontend
+            .serve(listener.into(), None, RouteScope::All, never)
+            .await;
+    });
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = "GET /v1/buckets/b/keys HTTP/1.1\r\nhost: localhost\r\n\
                    accept: application/x-ndjson\r\n\r\n";

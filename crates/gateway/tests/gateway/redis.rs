@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisStats, serve_redis};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, RedisStats};
 use quorate_protocol::{
     BucketAction, BucketRequest, Consistency, Header, KeyResponse, QuorumTimeout, Rejection,
     Request, Response,
@@ -55,7 +55,8 @@ impl Frontend {
             let _ = stopped.await;
         };
         let stats = Arc::new(RedisStats::default());
-        let serving = serve_redis(listener, None, backend, limits, rules, stats, stops);
+        let frontend = RedisFrontend::new(backend, limits, rules, stats);
+        let serving = async move { frontend.serve(listener.into(), None, stops).await };
         Frontend {
             store,
             address,

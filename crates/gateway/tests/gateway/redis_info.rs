@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Limits, Outcome, RedisStats, serve_redis};
+use quorate_gateway::{AccessRules, Limits, Outcome, RedisFrontend, RedisStats};
 use quorate_protocol::{Listing, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,9 +26,8 @@ async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     let rules = AccessRules::default();
     let limits = Limits::default();
     let never = std::future::pending();
-    tokio::spawn(serve_redis(
-        listener, None, backend, limits, rules, stats, never,
-    ));
+    let frontend = RedisFrontend::new(backend, limits, rules, stats);
+    tokio::spawn(async move { frontend.serve(listener.into(), None, never).await });
     (store, address)
 }
 

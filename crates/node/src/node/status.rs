@@ -15,7 +15,7 @@ use quorate_protocol::{
 use quorate_ring::{MachineReachability, NodeId, NodeSpec};
 use quorate_storage::Storage;
 
-use crate::api::{Input, RecordCacheStats, RequestLogConfig, StartCommand};
+use crate::api::{BucketRoute, Input, RecordCacheStats, RequestLogConfig, StartCommand};
 use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::check_successor;
 use crate::node::Node;
@@ -461,6 +461,19 @@ impl Node {
     #[must_use]
     pub fn described_layout(&self) -> &quorate_ring::Layout {
         self.cx.layouts.read_layout()
+    }
+
+    /// The digest of the bucket table. It changes whenever an entry does.
+    #[must_use]
+    pub fn bucket_table_digest(&self) -> u128 {
+        self.cx.buckets.digest()
+    }
+
+    /// The routes of the buckets that were created or dropped, by name. All others have ungrouped
+    /// keys.
+    #[must_use]
+    pub fn bucket_routes(&self) -> BTreeMap<String, BucketRoute> {
+        self.cx.buckets.routes()
     }
 
     /// Returns the names of a key's primaries in all live layouts.

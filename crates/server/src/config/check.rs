@@ -274,6 +274,9 @@ impl fmt::Display for ValidatedConfig {
                 "  Redis        listens on {redis} (TCP), {tls}; {clients}"
             )?;
         }
+        for (key, address) in config.machine.iter() {
+            writeln!(f, "  machine      shares {address} (TCP, {key})")?;
+        }
         if let Some(backups) = &config.backups {
             let every = format_seconds(backups.interval.as_secs());
             match backups.open() {

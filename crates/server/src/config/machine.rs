@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use super::ConfigError;
 use super::frontends::default_admin_address;
 use super::sources::MergedSettings;
+use super::{ConfigError, NodeConfig, SettingSource};
 
 /// The settings that decide what a client of a machine address may do. Any node may get the
 /// client's connection, so all nodes must agree on them.
@@ -110,6 +110,37 @@ pub(super) fn check_access_settings(nodes: &[MergedSettings<'_>]) -> Result<(), 
                 )));
             }
         }
+    }
+    Ok(())
+}
+
+/// See [`NodeConfig::check_machine`].
+pub(super) fn check_identities(nodes: &[NodeConfig]) -> Result<(), ConfigError> {
+    let Some((key, address)) = nodes.first().and_then(|node| node.machine.iter().next()) else {
+        return Ok(());
+    };
+    let mut usable = nodes.iter().filter_map(|node| node.check().ok());
+    let Some(first) = usable.next() else {
+        return Ok(());
+    };
+    for other in usable {
+        let difference = if other.layout.cluster() != first.layout.cluster() {
+            "clusters"
+        } else if other.own.machine_name() != first.own.machine_name() {
+            "machines"
+        } else {
+            continue;
+        };
+        return Err(ConfigError::Value {
+            origin: SettingSource::File(first.config.file.clone()),
+            key: key.to_owned(),
+            value: address.to_string(),
+            reason: format!(
+                "{} and {} belong to different {difference}, so they cannot share an address; \
+                 run them from separate files",
+                first.own.name, other.own.name
+            ),
+        });
     }
     Ok(())
 }

@@ -142,4 +142,14 @@ impl NodeConfig {
     pub fn check(&self) -> Result<ValidatedConfig, ConfigError> {
         check::check(self)
     }
+
+    /// Checks that the nodes behind a machine address belong to one cluster and one machine. It
+    /// skips nodes whose files are unusable, because those must not keep the others from starting.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] that names two nodes that differ.
+    pub fn check_machine(nodes: &[NodeConfig]) -> Result<(), ConfigError> {
+        machine::check_identities(nodes)
+    }
 }

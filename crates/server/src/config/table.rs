@@ -16,7 +16,6 @@ use super::{
     BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat,
     MachineAddresses, Network,
 };
-use crate::host::colocated_nodes::ColocatedNodes;
 use crate::host::experiments::FaultInjectionClient;
 
 /// The largest `value_bytes_max` that may be configured. Several such values must fit into a
@@ -75,8 +74,6 @@ macro_rules! settings {
             pub(crate) experiments: Option<FaultInjectionClient>,
             /// The number of nodes in this process, including this one.
             pub(crate) nodes_in_process: usize,
-            /// The state shared with the other nodes in this process. `None` if there are none.
-            pub(crate) colocated_nodes: Option<ColocatedNodes>,
         }
 
         impl MergedSettings<'_> {
@@ -98,7 +95,6 @@ macro_rules! settings {
                     test_interval: None,
                     experiments: None,
                     nodes_in_process: 1,
-                    colocated_nodes: None,
                 })
             }
         }

@@ -1,7 +1,6 @@
 //! A node's host environment: addresses, memory, files and colocated nodes.
 
 pub(crate) mod addresses;
-pub(crate) mod colocated_nodes;
 pub(crate) mod experiments;
 pub(crate) mod machine;
 pub(crate) mod open_files;

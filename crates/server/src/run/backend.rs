@@ -1,12 +1,11 @@
-//! Connects the frontends for HTTP and Redis clients to the node in this process.
+//! The handle through which frontends and background tasks send requests to a node's driver.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use quorate_access::{AuthError, Credential};
-use quorate_gateway::{Backend, BoxFuture, Experiment, RequestSource, experiments_unsupported};
-use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response};
+use quorate_gateway::RequestSource;
+use quorate_protocol::{Header, QuorumTimeout, Rejection, Request, Response};
 use tokio::sync::oneshot;
 
 use super::access::CredentialCache;
@@ -38,13 +37,13 @@ impl Readiness {
     }
 }
 
-/// Passes the gateway's requests to the driver.
+/// Passes requests to the driver. It is usable from any thread.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalNode {
     pub(crate) events: EventSender,
     pub(crate) readiness: Readiness,
     pub(crate) saturated_flows: SaturatedFlows,
-    /// See [`Backend::clock_correction_ms`]. The driver updates it.
+    /// See [`quorate_gateway::Backend::clock_correction_ms`]. The driver updates it.
     pub(crate) clock_correction_ms: Arc<AtomicI64>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) sampler: Sampler,
@@ -62,12 +61,24 @@ impl LocalNode {
         request: Request,
         origin: Option<RequestSource>,
     ) -> Response {
+        // If the node shuts down before it responds, the outcome is unknown.
+        let unknown = QuorumTimeout::no_response(false, request.is_write());
+        let response = self.try_submit(header, request, origin).await;
+        response.unwrap_or(Response::QuorumTimeout(unknown))
+    }
+
+    /// Like [`LocalNode::submit`], but returns `None` if the node stops without a response.
+    pub(crate) async fn try_submit(
+        &self,
+        header: Header,
+        request: Request,
+        origin: Option<RequestSource>,
+    ) -> Option<Response> {
         let is_exempt = origin.is_none() || matches!(request, Request::Status);
         let Some(slot) = self.events.reserve_frontend_slot(is_exempt) else {
             self.metrics.record_early_shed();
-            return Response::Rejected(Rejection::Overloaded);
+            return Some(Response::Rejected(Rejection::Overloaded));
         };
-        let read_only = !request.is_write();
         let (response_to, response) = oneshot::channel();
         let message = FrontendRequest {
             since: Instant::now(),
@@ -78,77 +89,8 @@ impl LocalNode {
             _slot: slot,
         };
         if !self.events.push(Event::Frontend(Box::new(message))) {
-            return Response::Rejected(Rejection::Draining);
+            return Some(Response::Rejected(Rejection::Draining));
         }
-        // If the node shuts down before it responds, the outcome is unknown.
-        let unknown = QuorumTimeout::no_response(false, !read_only);
-        response.await.unwrap_or(Response::QuorumTimeout(unknown))
-    }
-}
-
-impl Backend for LocalNode {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        self.call_for(RequestSource::default(), header, request)
-    }
-
-    fn call_for(
-        &self,
-        origin: RequestSource,
-        header: Header,
-        request: Request,
-    ) -> BoxFuture<'_, Response> {
-        Box::pin(self.submit(header, request, Some(origin)))
-    }
-
-    fn would_shed(&self, flow: Flow) -> bool {
-        self.saturated_flows.contains(flow)
-    }
-
-    fn count_shed(&self) {
-        self.metrics.record_early_shed();
-    }
-
-    fn attribute(&self, credential: Option<&str>, _header: &mut Header, request: &Request) {
-        if self.sampler.is_running() {
-            self.sampler.record(credential, None, request);
-        }
-    }
-
-    fn is_sampling(&self) -> bool {
-        self.sampler.is_running()
-    }
-
-    fn clock_correction_ms(&self) -> i64 {
-        self.clock_correction_ms.load(Ordering::Relaxed)
-    }
-
-    fn ready(&self) -> Result<(), String> {
-        self.readiness.get()
-    }
-
-    fn experiment(
-        &self,
-        wanted: Option<Experiment>,
-    ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
-        match &self.experiments {
-            Some(experiments) => Box::pin(experiments.submit(wanted)),
-            None => Box::pin(async { Err(experiments_unsupported()) }),
-        }
-    }
-
-    fn metrics(&self) -> Result<String, Rejection> {
-        Ok(self.metrics.text())
-    }
-
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
-        self.access.credential_for_token(token)
-    }
-
-    fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.access.refresh())
-    }
-
-    fn record_response_status(&self, status: u16) {
-        self.metrics.http.record_response(status);
+        response.await.ok()
     }
 }

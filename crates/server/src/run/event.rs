@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_gateway::RequestSource;
 use quorate_gossip::Member;
-use quorate_protocol::{Header, Request, Response};
+use quorate_protocol::{Header, Rejection, Request, Response};
 use quorate_ring::NodeId;
 use quorate_storage::CommitEvent;
 use quorate_transport::{CloseReason, Identity, Sender};
@@ -83,6 +83,9 @@ pub(crate) enum Event {
     Reopen,
     /// The node must drain its pending requests and exit.
     Stop,
+    /// The node's thread must wait for a value, and panic if the sender is dropped instead.
+    #[cfg(test)]
+    Stall(std::sync::mpsc::Receiver<()>),
 }
 
 impl Event {
@@ -110,6 +113,16 @@ pub(crate) struct FrontendRequest {
     pub(crate) origin: Option<RequestSource>,
     /// Dropping it decrements the number of waiting requests.
     pub(crate) _slot: FrontendSlot,
+}
+
+impl FrontendRequest {
+    /// Responds that the node is not running, and that the request had no effect.
+    pub(crate) fn reject_as_draining(self) {
+        // Ignore send errors, because the client may have disconnected.
+        let _ = self
+            .response_to
+            .send(Response::Rejected(Rejection::Draining));
+    }
 }
 
 /// Counts one waiting request until it is dropped.

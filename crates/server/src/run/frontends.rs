@@ -5,10 +5,11 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_gateway::{AccessRules, Backend, Limits, Listener, RouteScope, ServerTls};
+use quorate_gateway::{
+    Backend, HttpFrontend, Limits, Listener, RedisFrontend, RouteScope, ServerTls,
+};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinHandle;
 
 use super::start_error::StartError;
 use crate::config::FrontendConfig;
@@ -22,14 +23,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// clients cannot lock out an administrator.
 const ADMIN_CONNECTIONS_MAX: usize = 64;
 
-/// The sockets on which a node listens for HTTP and for Redis clients.
+/// The addresses of a node, or those of its machine.
 #[derive(Debug)]
 pub(crate) struct Listeners {
-    clients: Listener,
+    /// For HTTP clients. Only a machine can be without it.
+    pub(crate) clients: Option<Listener>,
     /// `None` if `clients` also serves the admin API.
-    admin: Option<Listener>,
+    pub(crate) admin: Option<Listener>,
     /// For Redis clients, if they are served.
-    redis: Option<Listener>,
+    pub(crate) redis: Option<Listener>,
 }
 
 impl Listeners {
@@ -38,7 +40,7 @@ impl Listeners {
             address.map(|address| listen(address, config)).transpose()
         };
         Ok(Listeners {
-            clients: listen(config.listen, config)?,
+            clients: Some(listen(config.listen, config)?),
             admin: listen_if_set(config.admin_listen)?,
             redis: listen_if_set(config.redis_listen)?,
         })
@@ -46,7 +48,8 @@ impl Listeners {
 
     /// The address for clients.
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.clients.local_addr()
+        let clients = self.clients.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        clients.local_addr()
     }
 
     /// The address for Redis clients, if they are served.
@@ -67,16 +70,21 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(4096)
 }
 
-fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, StartError> {
+/// Opens a listening socket at a configured address.
+pub(crate) fn listen_at(address: SocketAddr) -> Result<TcpListener, StartError> {
     let address = with_ipv4_fallback(address);
-    let bound = bind(address);
-    let mut listener = Listener::from(bound.map_err(|source| StartError::Tcp { address, source })?);
+    bind(address).map_err(|source| StartError::Tcp { address, source })
+}
+
+fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, StartError> {
+    let socket = listen_at(address)?;
+    let mut alias = None;
     if config.adds_ipv6_loopback
-        && let Ok(bound) = listener.local_addr()
+        && let Ok(bound) = socket.local_addr()
     {
         let address = SocketAddr::from((Ipv6Addr::LOCALHOST, bound.port()));
         match bind(address) {
-            Ok(socket) => listener.add(socket),
+            Ok(socket) => alias = Some(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
                 %address,
                 "IPv6 loopback address already in use; connect to 127.0.0.1 instead of localhost"
@@ -84,83 +92,92 @@ fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, Star
             Err(error) => tracing::debug!(%address, %error, "IPv6 not available"),
         }
     }
-    Ok(listener)
+    Ok(Listener::with_alias(socket, alias))
 }
 
-/// Spawns a task that serves HTTP and Redis clients until `shutdown` becomes true.
-pub(crate) fn spawn(
-    listeners: Listeners,
-    config: &FrontendConfig,
+/// The frontends of a node or a standalone gateway. Each has one set of limits and quotas for all
+/// its addresses.
+pub(crate) struct Frontends {
+    clients: HttpFrontend,
+    admin: HttpFrontend,
+    redis: RedisFrontend,
     tls: Option<Arc<ServerTls>>,
-    backend: Arc<dyn Backend>,
-    stats: &FrontendStats,
-    shutdown: watch::Receiver<bool>,
-) -> JoinHandle<()> {
-    let Listeners {
-        clients,
-        admin,
-        redis,
-    } = listeners;
-    // Serve plain text on loopback addresses, because a certificate is rarely valid for them.
-    let tls_at = |address: Option<SocketAddr>| {
-        let is_local = address.is_some_and(|address| address.ip().is_loopback());
-        if is_local { None } else { tls.clone() }
-    };
-    let redis = redis.map(|listener| {
-        let mut shutdown = shutdown.clone();
-        quorate_gateway::serve_redis(
-            listener,
-            tls_at(config.redis_listen),
-            Arc::clone(&backend),
-            config.limits.clone(),
-            config.access.clone(),
-            Arc::clone(&stats.redis),
-            async move {
-                let _ = shutdown.wait_for(|shutdown| *shutdown).await;
-            },
-        )
-    });
-    let serve = |listener: Listener, tls, limits: &Limits, routes| {
-        let access = AccessRules {
-            routes,
-            ..config.access.clone()
+}
+
+impl Frontends {
+    /// Creates the frontends. Needs a tokio runtime.
+    pub(crate) fn new(
+        config: &FrontendConfig,
+        tls: Option<Arc<ServerTls>>,
+        backend: Arc<dyn Backend>,
+        stats: &FrontendStats,
+    ) -> Arc<Frontends> {
+        let FrontendConfig { limits, access, .. } = config;
+        let http = |limits| {
+            let stats = Arc::clone(&stats.http);
+            HttpFrontend::new(Arc::clone(&backend), limits, access.clone(), stats)
         };
-        let mut shutdown = shutdown.clone();
-        let closed = async move {
-            // An error means that the node has exited.
-            let _ = shutdown.wait_for(|shutdown| *shutdown).await;
-        };
-        let router = quorate_gateway::router(Arc::clone(&backend), limits.clone(), access);
-        let stats = Arc::clone(&stats.http);
-        quorate_gateway::serve(listener, tls, router, limits.clone(), stats, closed)
-    };
-    let routes = match admin {
-        Some(_) => RouteScope::Clients,
-        None => RouteScope::All,
-    };
-    let clients = serve(clients, tls.clone(), &config.limits, routes);
-    let admin = admin.map(|listener| {
-        let limits = Limits {
+        let clients = http(limits.clone());
+        let admin = http(Limits {
             connections_max: ADMIN_CONNECTIONS_MAX,
             client_percent: 100,
-            ..config.limits.clone()
+            ..limits.clone()
+        });
+        let stats = Arc::clone(&stats.redis);
+        let redis = RedisFrontend::new(backend, limits.clone(), access.clone(), stats);
+        Arc::new(Frontends {
+            clients,
+            admin,
+            redis,
+            tls,
+        })
+    }
+
+    /// Serves the clients of `listeners` until `shutdown` becomes true, and then drains them.
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        listeners: Listeners,
+        shutdown: watch::Receiver<bool>,
+    ) {
+        let closed = || {
+            let mut shutdown = shutdown.clone();
+            // An error means that the node has exited.
+            async move { drop(shutdown.wait_for(|shutdown| *shutdown).await) }
         };
-        let tls = tls_at(config.admin_listen);
-        serve(listener, tls, &limits, RouteScope::Administrators)
-    });
-    tokio::spawn(async move {
+        let client_routes = match listeners.admin {
+            Some(_) => RouteScope::Clients,
+            None => RouteScope::All,
+        };
+        let clients = async {
+            if let Some(listener) = listeners.clients {
+                let tls = self.tls.clone();
+                self.clients
+                    .serve(listener, tls, client_routes, closed())
+                    .await;
+            }
+        };
         let admin = async {
-            if let Some(admin) = admin {
-                admin.await;
+            if let Some(listener) = listeners.admin {
+                let tls = self.tls_unless_loopback(&listener);
+                self.admin
+                    .serve(listener, tls, RouteScope::Administrators, closed())
+                    .await;
             }
         };
         let redis = async {
-            if let Some(redis) = redis {
-                redis.await;
+            if let Some(listener) = listeners.redis {
+                let tls = self.tls_unless_loopback(&listener);
+                self.redis.serve(listener, tls, closed()).await;
             }
         };
         tokio::join!(clients, admin, redis);
-    })
+    }
+
+    /// Loopback addresses serve plain text, because a certificate is rarely valid for them.
+    fn tls_unless_loopback(&self, listener: &Listener) -> Option<Arc<ServerTls>> {
+        let is_local = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
+        if is_local { None } else { self.tls.clone() }
+    }
 }
 
 /// Reloads the HTTPS certificate every minute, and when notified. Never returns.

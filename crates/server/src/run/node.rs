@@ -13,8 +13,7 @@ use quorate_gateway::ResourcePool;
 use quorate_gossip::Gossip;
 use quorate_node::{BucketDefaults, Config, DataLossCause, Limits, Node, max_feature_level};
 use quorate_protocol::{
-    Rejection, Response, SIBLINGS_BYTES_FACTOR, peer_frame_bytes_max, record_bytes_max,
-    request_bytes_max,
+    SIBLINGS_BYTES_FACTOR, peer_frame_bytes_max, record_bytes_max, request_bytes_max,
 };
 use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, TransportSettings};
@@ -32,9 +31,11 @@ use super::data_dir::reopening::{self, ReopenBackoff};
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::driver::{Driver, DriverConfig};
 use super::event::{Event, EventSender};
-use super::frontends::{self, Listeners};
+use super::frontends::{self, Frontends, Listeners};
 use super::host_sample;
-use super::machine::{Machine, Machines};
+use super::machine::{
+    ActiveNode, ColocatedNodes, MachineQueues, RoutingBackend, serve_machine_addresses,
+};
 use super::peers::clients::{self, ClientLimits, RequestLimits};
 use super::peers::gossip::{self, GossipTransport, LocalGossipState};
 use super::peers::links::{self, ReconnectPolicy};
@@ -93,24 +94,25 @@ impl RunningNode {
     /// begins to serve. On return, the node may not be connected to a majority of its region yet;
     /// `/readyz` and `quorate ready` report when it is.
     ///
-    /// Raises the process's open file limit as far as possible.
+    /// Raises the process's open file limit as far as possible. Only a
+    /// [`NodeGroup`](crate::NodeGroup) listens on machine addresses.
     ///
     /// # Errors
     ///
     /// Any [`StartError`].
     pub fn start(config: NodeConfig) -> Result<RunningNode, StartError> {
-        RunningNode::start_in(Machines::default(), config)
+        RunningNode::start_in(ColocatedNodes::new([config.name.clone()]), config)
     }
 
     /// Like [`RunningNode::start`], in a process that may run other nodes.
     pub(super) fn start_in(
-        machines: Machines,
+        colocated: Arc<ColocatedNodes>,
         mut config: NodeConfig,
     ) -> Result<RunningNode, StartError> {
         let limit =
             open_files::raise_and_check().map_err(|limit| StartError::OpenFiles { limit })?;
         // Divide the file descriptor limit among the nodes of this process.
-        let nodes = config.colocated_nodes.as_ref().map_or(1, |all| all.count);
+        let nodes = colocated.all().len();
         config.nodes_in_process = nodes;
         config.frontends.limits.throttled_clients = quorate_access::ThrottledClients::default();
         let files = FileDescriptorLimits::per_node(limit, nodes);
@@ -130,7 +132,7 @@ impl RunningNode {
         let thread = std::thread::Builder::new()
             .name(name.clone())
             .spawn(move || {
-                let result = run(config, &machines, own_events, queue, &report);
+                let result = run(config, &colocated, own_events, queue, &report);
                 end.send_replace(Some(result.map_err(|error| {
                     let failure = NodeFailure(error.to_string());
                     // If a successful start was already reported, the caller never receives this
@@ -247,12 +249,12 @@ type StartReporter = SyncSender<Result<ListenAddresses, StartError>>;
 /// The body of the node's thread. Each iteration starts the node, runs it, and closes its database.
 fn run(
     mut config: NodeConfig,
-    machines: &Machines,
+    colocated: &Arc<ColocatedNodes>,
     events: EventSender,
     mut queue: UnboundedReceiver<Event>,
     report: &StartReporter,
 ) -> Result<(), StartError> {
-    let colocated_nodes = config.colocated_nodes.clone();
+    let has_colocated_nodes = colocated.all().len() > 1;
     let mut backoff = ReopenBackoff::new();
     let mut started = None;
     let mut checked = None;
@@ -263,7 +265,7 @@ fn run(
             catch_unwind(AssertUnwindSafe(|| {
                 run_once(
                     validated,
-                    machines.of(validated),
+                    colocated,
                     &events,
                     &mut queue,
                     report,
@@ -282,13 +284,11 @@ fn run(
         match ended {
             Ok(reopens) if is_stopped || !reopens => return Ok(()),
             Ok(_) => {}
-            Err(error) if should_retry(&error, is_first, colocated_nodes.is_some()) => {
+            Err(error) if should_retry(&error, is_first, has_colocated_nodes) => {
                 let node = &config.name;
                 let wait = backoff.delay();
                 tracing::error!(node, %error, ?wait, "node failed; retrying");
-                if let Some(colocated_nodes) = &colocated_nodes {
-                    colocated_nodes.mark_failed(node, error.to_string());
-                }
+                colocated.mark_failed(node, error.to_string());
                 // Ignore send errors, because a caller waits for the result only on the first
                 // start.
                 let _ = report.try_send(Err(error));
@@ -347,7 +347,7 @@ fn should_retry(error: &StartError, is_first: bool, has_colocated_nodes: bool) -
 /// should be reopened. `started` receives the addresses once the node listens.
 fn run_once(
     checked: &ValidatedConfig,
-    machine: Arc<Machine>,
+    colocated: &Arc<ColocatedNodes>,
     events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
     report: &StartReporter,
@@ -387,9 +387,6 @@ fn run_once(
         log_started(checked, addresses);
         let _ = report.try_send(Ok(addresses));
         *started = Some(addresses);
-        if let Some(colocated_nodes) = &config.colocated_nodes {
-            colocated_nodes.mark_started(&config.name);
-        }
         let sockets = Sockets {
             endpoint,
             acceptor,
@@ -403,7 +400,7 @@ fn run_once(
         };
         Box::pin(serve(
             checked,
-            machine,
+            colocated,
             core,
             sockets,
             events.clone(),
@@ -527,7 +524,7 @@ struct Sockets {
 /// whether the node stopped only to reopen its database.
 async fn serve(
     checked: &ValidatedConfig,
-    _machine: Arc<Machine>,
+    colocated: &Arc<ColocatedNodes>,
     core: Core,
     sockets: Sockets,
     events: EventSender,
@@ -681,15 +678,21 @@ async fn serve(
     let send_request = async move |header, request| own_node.submit(header, request, None).await;
     tasks.spawn(access_reader.run(send_request));
     let (close_frontends, frontend_shutdown) = watch::channel(false);
+    let machine = colocated.machine_of(checked);
+    let (inboxes, queues) = MachineQueues::new(config.machine, &traffic);
+    let active = Arc::new(ActiveNode::new(backend, Arc::clone(&machine), inboxes));
+    let routing = RoutingBackend::new(Arc::clone(&active), Arc::clone(colocated));
     let tls = checked.tls.clone();
-    let mut gateway = frontends::spawn(
-        listeners,
-        &config.frontends,
-        tls,
-        Arc::new(backend),
-        &traffic,
+    let frontends = Frontends::new(&config.frontends, tls, Arc::new(routing), &traffic);
+    let own_addresses = Arc::clone(&frontends).serve(listeners, frontend_shutdown.clone());
+    let machine_addresses = serve_machine_addresses(
+        frontends,
+        queues,
+        Arc::clone(&active),
+        Arc::clone(colocated),
         frontend_shutdown,
     );
+    let mut gateway = tokio::spawn(async { tokio::join!(own_addresses, machine_addresses) });
     let check_https = Arc::new(Notify::new());
     tasks.spawn(frontends::keep_certificate_current(
         own.name.clone(),
@@ -724,7 +727,8 @@ async fn serve(
         access,
         tracer,
         backups,
-        colocated_nodes: config.colocated_nodes.clone(),
+        serves_redis: config.frontends.redis_listen.is_some() || config.machine.redis.is_some(),
+        registration: colocated.register(&config.name, active),
     };
     let mut driver = Driver::new(node, driver_config, readiness, metrics);
     let run = driver.run(queue, || {
@@ -784,11 +788,7 @@ async fn serve(
 async fn reject_queued_requests(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
     while let Some(event) = queue.recv().await {
         match event {
-            Event::Frontend(request) => drop(
-                request
-                    .response_to
-                    .send(Response::Rejected(Rejection::Draining)),
-            ),
+            Event::Frontend(request) => request.reject_as_draining(),
             Event::Stop => *reopens = false,
             _ => {}
         }

@@ -1,26 +1,27 @@
 //! Runs several nodes in one process: all nodes of a machine, or a whole development cluster.
 
+use std::sync::Arc;
 use std::task::Poll;
 
-use super::machine::Machines;
+use super::machine::{Acceptor, ColocatedNodes};
 use super::node::{NodeFailure, RunningNode};
 use super::start_error::StartError;
-use crate::config::NodeConfig;
-use crate::host::colocated_nodes::ColocatedNodes;
+use crate::config::{MachineAddresses, NodeConfig};
 
 /// The running nodes of this process. Dropping them stops all of them.
 #[derive(Debug)]
 pub struct NodeGroup {
     nodes: Vec<RunningNode>,
-    colocated_nodes: Option<ColocatedNodes>,
-    machines: Machines,
+    pub(super) colocated: Arc<ColocatedNodes>,
+    /// `None` if there are no machine addresses.
+    acceptor: Option<Acceptor>,
 }
 
 /// The start error of one node in a group. No node is left running.
 #[derive(Debug, thiserror::Error)]
 #[error("{node}: {source}")]
 pub struct NodeStartError {
-    /// The node's name.
+    /// The node's name, or "machine address" for an error that concerns all nodes.
     pub node: String,
     /// The reason.
     pub source: StartError,
@@ -38,19 +39,16 @@ impl NodeGroup {
     /// [`NodeStartError`] if this is the case for all nodes, or if a node cannot start for another
     /// reason, for example because its port is in use.
     pub fn start(mut configs: Vec<NodeConfig>) -> Result<NodeGroup, NodeStartError> {
-        let colocated_nodes = (configs.len() > 1).then(|| ColocatedNodes::new(configs.len()));
-        for config in &mut configs {
-            config.colocated_nodes = colocated_nodes.clone();
-        }
-        let machines = Machines::default();
+        let colocated = ColocatedNodes::new(configs.iter().map(|config| config.name.clone()));
+        let acceptor = start_acceptor(&mut configs, &colocated)?;
         let started: Vec<_> = std::thread::scope(|scope| {
             let threads: Vec<_> = configs
                 .into_iter()
                 .map(|config| {
-                    let machines = machines.clone();
+                    let colocated = Arc::clone(&colocated);
                     scope.spawn(move || {
                         let node = config.name.clone();
-                        RunningNode::start_in(machines, config)
+                        RunningNode::start_in(colocated, config)
                             .map_err(|source| NodeStartError { node, source })
                     })
                 })
@@ -70,9 +68,18 @@ impl NodeGroup {
         }
         Ok(NodeGroup {
             nodes,
-            colocated_nodes,
-            machines,
+            colocated,
+            acceptor,
         })
+    }
+
+    /// The addresses that the nodes share.
+    #[must_use]
+    pub fn machine_addresses(&self) -> MachineAddresses {
+        self.acceptor
+            .as_ref()
+            .map(Acceptor::addresses)
+            .unwrap_or_default()
     }
 
     /// The nodes that have not been stopped.
@@ -111,18 +118,18 @@ impl NodeGroup {
 
     /// Starts a graceful shutdown of all nodes, without waiting for them.
     pub fn request_stop(&self) {
+        self.acceptor.iter().for_each(Acceptor::request_stop);
         self.nodes.iter().for_each(RunningNode::request_stop);
     }
 
-    /// Starts another node in this process.
+    /// Starts a node of this group again.
     ///
     /// # Errors
     ///
     /// [`StartError`]. The other nodes keep running.
-    pub(crate) fn start_node(&mut self, mut config: NodeConfig) -> Result<(), StartError> {
-        config.colocated_nodes = self.colocated_nodes.clone();
+    pub(crate) fn start_node(&mut self, config: NodeConfig) -> Result<(), StartError> {
         self.nodes
-            .push(RunningNode::start_in(self.machines.clone(), config)?);
+            .push(RunningNode::start_in(Arc::clone(&self.colocated), config)?);
         Ok(())
     }
 
@@ -157,4 +164,34 @@ impl Drop for NodeGroup {
         // Signal all nodes first, so that they shut down in parallel.
         self.request_stop();
     }
+}
+
+/// Listens on the machine addresses, if there are any. This comes before the nodes start, so that
+/// nothing is opened if a port is in use.
+fn start_acceptor(
+    configs: &mut [NodeConfig],
+    colocated: &Arc<ColocatedNodes>,
+) -> Result<Option<Acceptor>, NodeStartError> {
+    let Some(first) = configs.first().filter(|first| !first.machine.is_empty()) else {
+        return Ok(None);
+    };
+    let started = NodeConfig::check_machine(configs)
+        .map_err(StartError::from)
+        .and_then(|()| Acceptor::start(first.machine, Arc::clone(colocated)));
+    let acceptor = started.map_err(|source| NodeStartError {
+        node: "machine address".to_owned(),
+        source,
+    })?;
+    let addresses = acceptor.addresses();
+    tracing::info!(
+        nodes = configs.len(),
+        http = addresses.http.map(tracing::field::display),
+        admin = addresses.admin.map(tracing::field::display),
+        redis = addresses.redis.map(tracing::field::display),
+        "machine is listening"
+    );
+    for config in configs {
+        config.machine = addresses;
+    }
+    Ok(Some(acceptor))
 }

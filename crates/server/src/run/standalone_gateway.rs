@@ -17,7 +17,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::access::{CredentialCache, CredentialRefresher};
 use super::backend::Readiness;
-use super::frontends::{self, Listeners};
+use super::frontends::{self, Frontends, Listeners};
 use super::start_error::StartError;
 use crate::config::FrontendConfig;
 use crate::host::open_files::{self, FileDescriptorLimits};
@@ -89,14 +89,8 @@ impl StandaloneGateway {
             certificate,
             check,
         ));
-        let serving = frontends::spawn(
-            listeners,
-            &config,
-            tls,
-            Arc::new(cluster.clone()),
-            &traffic,
-            closing,
-        );
+        let frontends = Frontends::new(&config, tls, Arc::new(cluster.clone()), &traffic);
+        let serving = tokio::spawn(frontends.serve(listeners, closing));
         Ok(StandaloneGateway {
             address,
             redis,

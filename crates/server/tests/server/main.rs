@@ -7,6 +7,7 @@ mod configuration;
 mod dev;
 mod hostile;
 mod joining;
+mod machine_addresses;
 mod operations;
 mod outages;
 mod redis;

@@ -16,6 +16,7 @@ use quorate_report::{
 };
 use quorate_ring::Layout;
 
+use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::{accept, trace};
 use crate::http::response::exposition;
@@ -30,8 +31,12 @@ const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
 /// Serves `/metrics`: the node's metrics, in the format that the client accepts.
-pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<HttpResponse, Problem> {
-    let text = backend.metrics()?;
+pub(crate) fn metrics(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
+    let text = if gateway.is_machine_address {
+        gateway.backend.machine_metrics()?
+    } else {
+        gateway.backend.metrics()?
+    };
     let mut response = if accept::wants_open_metrics(&parts.headers) {
         ok(OPEN_METRICS, text)
     } else {

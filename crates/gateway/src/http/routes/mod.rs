@@ -9,6 +9,7 @@ pub(crate) mod keys;
 pub(crate) mod listing;
 pub(crate) mod locks;
 pub(crate) mod openapi;
+pub(crate) mod probes;
 pub(crate) mod repair;
 pub(crate) mod table;
 pub(crate) mod watch;

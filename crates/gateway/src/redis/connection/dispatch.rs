@@ -46,6 +46,8 @@ pub(super) struct Connection {
     session: Session,
     client: ClientAddress,
     address: SocketAddr,
+    /// The port to which the client has connected.
+    tcp_port: u16,
     slot: Arc<OpenConnection>,
     /// The commands queued since `MULTI`.
     multi: Option<MultiQueue>,
@@ -100,6 +102,7 @@ impl Connection {
         frontend: Arc<Frontend>,
         client: ClientAddress,
         address: SocketAddr,
+        tcp_port: u16,
         slot: Arc<OpenConnection>,
     ) -> Connection {
         Connection {
@@ -107,6 +110,7 @@ impl Connection {
             frontend,
             client,
             address,
+            tcp_port,
             slot,
             multi: None,
             publish_node: None,
@@ -535,7 +539,7 @@ impl Connection {
                     &frontend.context.stats,
                     &frontend.key_counts,
                     &caller.backend,
-                    frontend.tcp_port,
+                    self.tcp_port,
                     arguments.rest(),
                 );
                 Ok(Reply::bulk(text.await))

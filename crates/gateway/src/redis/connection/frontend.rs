@@ -25,12 +25,11 @@ pub(super) struct Frontend {
     pub(super) received: Arc<ResourcePool>,
     /// The memory pool for replies.
     pub(super) replies: Arc<ResourcePool>,
-    pub(super) tcp_port: u16,
     next_id: AtomicI64,
 }
 
 impl Frontend {
-    pub(super) fn new(backend: Arc<dyn Backend>, context: StoreContext, tcp_port: u16) -> Frontend {
+    pub(super) fn new(backend: Arc<dyn Backend>, context: StoreContext) -> Frontend {
         let scripts = ScriptEngine::new(quorate_script::Settings::default());
         Frontend {
             channels: Arc::new(ChannelRegistry::new(
@@ -44,7 +43,6 @@ impl Frontend {
             replies: context.limits.new_response_pool(),
             backend,
             context: Arc::new(context),
-            tcp_port,
             next_id: AtomicI64::new(1),
         }
     }

@@ -13,7 +13,9 @@ use crate::redis::stats::RedisStats;
 use crate::redis::store::context::StoreContext;
 use crate::shared::access::AccessRules;
 use crate::shared::backend::Backend;
-use crate::shared::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
+use crate::shared::connections::{
+    ConnectionPool, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
+};
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
@@ -27,52 +29,69 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(300);
 /// The reply to a connection that exceeds the connection limit.
 const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
 
-/// Serves Redis clients until `shutdown` completes, then waits for the commands in flight.
-///
-/// The other parameters are the same as for [`serve`](crate::serve) and [`router`](crate::router).
-/// Requires a tokio runtime with I/O and timers enabled.
-pub async fn serve_redis<F>(
-    listener: impl Into<Listener>,
-    tls: Option<Arc<ServerTls>>,
-    backend: Arc<dyn Backend>,
-    limits: Limits,
-    rules: AccessRules,
-    stats: Arc<RedisStats>,
-    shutdown: F,
-) where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let listener = listener.into();
-    let tcp_port = listener.local_addr().map_or(0, |address| address.port());
-    let context = StoreContext::new(&backend, limits, rules, stats);
-    let frontend = Arc::new(Frontend::new(backend, context, tcp_port));
-    let (closing_sender, closing) = tokio::sync::watch::channel(false);
-    let connect = |stream, client, slot: Arc<OpenConnection>| {
-        let frontend = Arc::clone(&frontend);
-        let tls = tls.clone();
-        let closing = closing.clone();
-        Arc::clone(&slot).serve(stream, move |stream| {
-            serve_connection(frontend, stream, tls, client, slot, closing)
-        })
-    };
-    let too_many = tls.is_none().then_some(TOO_MANY);
-    accept(
-        listener,
-        &frontend.context.limits,
-        frontend.context.stats.connections(),
-        too_many,
-        shutdown,
-        connect,
-    )
-    .await;
-    drop(closing);
-    closing_sender.send_replace(true);
-    // Each connection holds a receiver, so `closed` completes when the last connection ends.
-    if tokio::time::timeout(DRAIN_TIME_MAX, closing_sender.closed())
-        .await
-        .is_err()
-    {
-        tracing::warn!("shutdown drain timed out after {DRAIN_TIME_MAX:?} with commands in flight");
+/// A Redis frontend. It may serve several addresses, which then share its limits and quotas.
+pub struct RedisFrontend {
+    frontend: Arc<Frontend>,
+    connections: ConnectionPool,
+}
+
+impl RedisFrontend {
+    /// Creates a frontend that passes requests to `backend`, for the clients that `rules` allow.
+    /// Requires a tokio runtime.
+    #[must_use]
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        limits: Limits,
+        rules: AccessRules,
+        stats: Arc<RedisStats>,
+    ) -> RedisFrontend {
+        let connections = ConnectionPool::new(&limits, Arc::clone(stats.connections()));
+        let context = StoreContext::new(&backend, limits, rules, stats);
+        RedisFrontend {
+            frontend: Arc::new(Frontend::new(backend, context)),
+            connections,
+        }
+    }
+
+    /// Serves one address until `shutdown` completes, then closes its connections, and waits for
+    /// their commands in flight. Requires a tokio runtime with I/O and timers enabled.
+    pub async fn serve(
+        &self,
+        listener: Listener,
+        tls: Option<Arc<ServerTls>>,
+        shutdown: impl Future<Output = ()>,
+    ) {
+        let (closing_sender, closing) = tokio::sync::watch::channel(false);
+        let connect = |stream, client, slot: Arc<OpenConnection>| {
+            let frontend = Arc::clone(&self.frontend);
+            let tls = tls.clone();
+            let closing = closing.clone();
+            Arc::clone(&slot).serve(stream, move |stream| {
+                serve_connection(frontend, stream, tls, client, slot, closing)
+            })
+        };
+        let too_many = tls.is_none().then_some(TOO_MANY);
+        let limits = &self.frontend.context.limits;
+        accept(
+            listener,
+            limits,
+            &self.connections,
+            too_many,
+            shutdown,
+            connect,
+        )
+        .await;
+        drop(closing);
+        closing_sender.send_replace(true);
+        // Each connection holds a receiver, so `closed` completes when the last connection ends.
+        if tokio::time::timeout(DRAIN_TIME_MAX, closing_sender.closed())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "shutdown drain timed out after {DRAIN_TIME_MAX:?} with commands in flight"
+            );
+        }
     }
 }
 
@@ -84,7 +103,7 @@ async fn serve_connection(
     slot: Arc<OpenConnection>,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {
-    let Ok(address) = stream.peer_addr() else {
+    let (Ok(address), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
         // The client has reset the connection.
         return;
     };
@@ -94,7 +113,7 @@ async fn serve_connection(
     }
     let limits = &frontend.context.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
-    let connection = Connection::new(frontend, client, address, slot);
+    let connection = Connection::new(frontend, client, address, local.port(), slot);
     let served = match tls {
         None => connection.serve(stream, closing).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {

@@ -12,7 +12,9 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_access::{AccessTable, AuthError, Credential, Grant};
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
+use quorate_gateway::{
+    AccessRules, Backend, BoxFuture, ConnectionStats, HttpFrontend, Limits, router,
+};
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition, Consistency,
     DescribeResponse, ExplainResponse, Explanation, Header, KeyContent, KeyResponse, KeyWrite,
@@ -462,6 +464,16 @@ impl TestGateway {
         let store = Store::default();
         let router = router(Arc::new(store.clone()), limits, rules);
         TestGateway { store, router }
+    }
+
+    /// Returns a frontend of the same store, for tests with sockets.
+    pub(crate) fn frontend(
+        &self,
+        limits: Limits,
+        rules: AccessRules,
+        stats: Arc<ConnectionStats>,
+    ) -> HttpFrontend {
+        HttpFrontend::new(Arc::new(self.store.clone()), limits, rules, stats)
     }
 
     /// Sends a request, and compares the response with the OpenAPI document.

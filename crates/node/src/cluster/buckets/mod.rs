@@ -50,6 +50,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{DEFAULT_KEYSPACE_NAME, KeyspaceId, NodeId};
 
+use crate::api::BucketRoute;
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::config::{BucketDefaults, Config};
@@ -478,6 +479,21 @@ impl BucketCatalog {
     /// The digest of the table. Equal tables have equal digests.
     pub(crate) fn digest(&self) -> u128 {
         self.digest
+    }
+
+    /// The buckets that differ from an implicit bucket, by name.
+    pub(crate) fn routes(&self) -> BTreeMap<String, BucketRoute> {
+        self.known
+            .values()
+            .filter(|known| known.entry.properties.is_some() || known.entry.generation > 0)
+            .map(|known| {
+                let route = BucketRoute {
+                    grouping: known.policy.grouping.clone(),
+                    revision: (known.entry.generation, known.entry.version),
+                };
+                (known.entry.name.clone(), route)
+            })
+            .collect()
     }
 
     /// All entries of the table.

@@ -132,7 +132,11 @@ fn write_probe_file(path: &Path, write_buffer_bytes: usize) -> io::Result<()> {
 pub(crate) fn discard_events(queue: &mut UnboundedReceiver<Event>) -> bool {
     let mut is_stopped = false;
     while let Ok(event) = queue.try_recv() {
-        is_stopped |= matches!(event, Event::Stop);
+        match event {
+            Event::Stop => is_stopped = true,
+            Event::Frontend(request) => request.reject_as_draining(),
+            _ => {}
+        }
     }
     is_stopped
 }

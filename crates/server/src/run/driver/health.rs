@@ -9,7 +9,6 @@ use quorate_storage::Stats;
 
 use super::Driver;
 use super::recovery::RecoveryLog;
-use crate::host::colocated_nodes::ColocatedNodes;
 use crate::observe::metrics::{NodeSample, SetMetric};
 use crate::run::event::HostSample;
 
@@ -171,13 +170,9 @@ impl Driver {
         self.metrics.update_background_work(&self.node);
         let uptime = self.origin.elapsed();
         let certificate = self.config.certificates.validity();
-        let colocated_nodes = self.config.colocated_nodes.as_ref();
-        let failed_colocated_nodes = colocated_nodes
-            .map(ColocatedNodes::failures)
-            .unwrap_or_default();
+        let failed_colocated_nodes = self.config.registration.colocated.failures();
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
-        let serves_redis = self.config.frontends.redis_listen.is_some();
         let (now, clock_ms) = self.read_wall_clock();
         let host = HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -196,7 +191,10 @@ impl Driver {
                 slow: self.slow_log.latest(),
                 overload: self.measure_overload(),
                 throttled_clients: self.recently_throttled(),
-                redis: serves_redis.then(|| self.metrics.recent_redis_traffic()),
+                redis: self
+                    .config
+                    .serves_redis
+                    .then(|| self.metrics.recent_redis_traffic()),
                 ..self.metrics.recent_traffic()
             },
             latency: self.measure_latency(uptime),

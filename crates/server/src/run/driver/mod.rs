@@ -41,12 +41,12 @@ use super::backend::Readiness;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, FrontendRequest};
+use super::machine::Registration;
 use super::peers::clients::RequestLimits;
 use super::peers::gossip::LocalGossipState;
 use super::saturated_flows::SaturatedFlows;
 use crate::config::{FrontendConfig, Network};
 use crate::feature_levels::feature_levels;
-use crate::host::colocated_nodes::ColocatedNodes;
 use crate::host::same_host::SameHostDetector;
 use crate::observe::metrics::{Metrics, SetMetric as _};
 use crate::observe::slow::SlowLog;
@@ -178,8 +178,10 @@ pub(crate) struct DriverConfig {
     pub(crate) tracer: Option<Tracer>,
     /// The status of this node's scheduled backups.
     pub(crate) backups: BackupReport,
-    /// The other nodes of this process. `None` if there are none.
-    pub(crate) colocated_nodes: Option<ColocatedNodes>,
+    /// Whether the node has Redis clients, at its own address or its machine's.
+    pub(crate) serves_redis: bool,
+    /// This node's entry among the nodes of its process.
+    pub(crate) registration: Registration,
 }
 
 pub(crate) struct Driver {
@@ -357,6 +359,7 @@ impl Driver {
                 () = timer.as_mut() => {}
             }
             let began = Instant::now();
+            self.config.registration.active.record_heartbeat(began);
             let since_last_iteration = last_iteration.elapsed();
             last_iteration += since_last_iteration;
             if since_last_iteration > self.max_tolerated_silence() + HEARTBEAT {
@@ -451,6 +454,10 @@ impl Driver {
                 break;
             }
         }
+        // The frontends run on this thread, so the routes are current before they see a response.
+        self.config
+            .registration
+            .publish_routes(&self.node, &self.config.own);
     }
 
     /// Closes all connections, and waits up to `timeout` for the peers to receive the queued data.
@@ -620,6 +627,8 @@ impl Driver {
                 self.is_reopening = false;
                 self.is_stopping = true;
             }
+            #[cfg(test)]
+            Event::Stall(resume) => resume.recv().expect("injected panic"),
             Event::Reopen => {
                 self.is_reopening = !self.is_stopping;
                 self.is_stopping = true;

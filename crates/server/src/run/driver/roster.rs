@@ -124,10 +124,13 @@ impl Driver {
     pub(super) fn update_readiness(&mut self) {
         self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
         let departed = self.decommission.not_ready_reason();
+        let has_left = departed.is_some();
         let awaited = departed.clone().or_else(|| self.pending_startup_step());
         self.node.set_not_ready_reason(awaited);
         let ready = departed.map_or_else(|| self.node.ready(), Err);
         self.is_starting &= ready.is_err();
         self.readiness.set(ready);
+        let is_member = self.is_member(self.config.id) && !has_left;
+        self.config.registration.set_member(is_member);
     }
 }

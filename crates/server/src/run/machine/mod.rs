@@ -1,28 +1,30 @@
 //! Makes the nodes of a machine look like one server.
 //!
-//! *Siblings* are nodes that share a process, a cluster and a machine name. The nodes of
-//! `quorate dev` share only the first two, because each of them simulates a machine.
+//! *Colocated* nodes share a process. *Siblings* also share a cluster and a machine name, unlike
+//! the nodes of `quorate dev`, each of which simulates a machine.
+//!
+//! - `colocated` lists the nodes of the process. `active` is what a running one shows to others.
+//! - `acceptor` distributes the connections of the machine's addresses, and `serving` serves them.
+//! - `routing` hands each request to the sibling that has its key, which it finds in `routes`.
+//!
+//! *Invariant:* no thread waits for another node's thread without a deadline, or holds a shared
+//! lock for longer than a lookup, because any node may hang.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+mod acceptor;
+mod active;
+mod colocated;
+mod routes;
+mod routing;
+mod serving;
+#[cfg(test)]
+mod tests;
 
-use quorate_ring::ClusterId;
-
-use crate::config::ValidatedConfig;
+pub(crate) use acceptor::Acceptor;
+pub(crate) use active::ActiveNode;
+pub(crate) use colocated::{ColocatedNodes, Registration};
+pub(crate) use routing::RoutingBackend;
+pub(crate) use serving::{MachineQueues, serve_machine_addresses};
 
 /// The state that siblings share. It outlives the restart of any of them.
 #[derive(Debug, Default)]
 pub(crate) struct Machine {}
-
-/// The machines of one process, by cluster and machine name.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Machines(Arc<Mutex<BTreeMap<(ClusterId, String), Arc<Machine>>>>);
-
-impl Machines {
-    /// Returns the machine of a node.
-    pub(crate) fn of(&self, node: &ValidatedConfig) -> Arc<Machine> {
-        let key = (node.layout.cluster(), node.own.machine_name().to_owned());
-        let mut machines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(machines.entry(key).or_default())
-    }
-}

@@ -3,23 +3,30 @@
 use super::{PATH, problems};
 
 /// Liveness check
+///
+/// At a machine address, the check fails if the thread of any node has hung for ten seconds.
 #[utoipa::path(
     get,
     path = "/healthz",
     security(),
-    responses((status = 200, description = "The process is alive.", body = String)),
+    responses((status = 200, description = "The process is alive.", body = String), problems::Probe),
 )]
 pub(super) fn get_health() {}
 
 /// Readiness check
 ///
 /// A node is ready if it serves reads, reaches a majority of the machines in its region, and has a
-/// working disk.
+/// working disk. A machine address is ready if any of its nodes is.
 #[utoipa::path(
     get,
     path = "/readyz",
+    params((
+        "all" = Option<bool>,
+        Query,
+        description = "Requires every node of the process to be ready. The value may be omitted.",
+    )),
     security(),
-    responses((status = 200, description = "Ready.", body = String), problems::GetReadiness),
+    responses((status = 200, description = "Ready.", body = String), problems::Probe),
 )]
 pub(super) fn get_readiness() {}
 

@@ -24,7 +24,7 @@ macro_rules! problems {
     )*};
 }
 
-// Every operation also gets the statuses in `INPUT_CHECKS`, and all except `GetReadiness` get those
+// Every operation also gets the statuses in `INPUT_CHECKS`, and all except `Probe` get those
 // in `CLIENT_CHECKS`.
 problems! {
     GetKey: 404 412 416 504 507;
@@ -48,7 +48,7 @@ problems! {
     GetExperiment: 404;
     PutExperiment: 404 408 413 415;
     Repair: 504;
-    GetReadiness: 503;
+    Probe: 503;
 }
 
 /// Problem details (RFC 9457). Only `type`, `title`, `status` and `detail` are always present.

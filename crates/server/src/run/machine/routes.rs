@@ -1,0 +1,128 @@
+//! A node's snapshot of which sibling has which key.
+//!
+//! The snapshot is only a hint. After a wrong guess, the sibling forwards the request.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_node::{BucketRoute, Node};
+use quorate_ring::{Keyspace, Layout, NodeSpec, Partition};
+
+use super::colocated::ColocatedNodes;
+
+/// The routes of one node's frontends.
+#[derive(Debug, Default)]
+pub(super) struct Routes {
+    /// `None` until the first update.
+    partitions: Option<Arc<PartitionRoutes>>,
+    buckets: BTreeMap<String, BucketRoute>,
+    /// The digest of the bucket table from which `buckets` was taken.
+    bucket_table: u128,
+    /// The timeout of requests that specify none.
+    pub(super) default_timeout: Duration,
+}
+
+#[derive(Debug)]
+struct PartitionRoutes {
+    layout: Layout,
+    /// For each partition, the position among the colocated nodes of the machine's first node in
+    /// the preference list. `None` if that is this node, or a node of another process.
+    siblings: Vec<Option<usize>>,
+    /// Whether any partition has a sibling.
+    has_siblings: bool,
+}
+
+/// The sibling for a key.
+pub(super) struct Route {
+    /// The sibling's position among the colocated nodes.
+    pub(super) position: usize,
+    /// The revision of the bucket's entry that the sibling must have.
+    pub(super) revision: (u32, u64),
+}
+
+impl Routes {
+    /// Returns the routes of `node`, or `None` if these are still current.
+    pub(super) fn updated(
+        &self,
+        node: &Node,
+        own: &NodeSpec,
+        colocated: &ColocatedNodes,
+    ) -> Option<Routes> {
+        let layout = node.described_layout();
+        let bucket_table = node.bucket_table_digest();
+        let current = self
+            .partitions
+            .as_ref()
+            .filter(|partitions| partitions.layout.version() == layout.version());
+        let partitions = match current {
+            Some(_) if self.bucket_table == bucket_table => return None,
+            Some(partitions) => Arc::clone(partitions),
+            None => Arc::new(PartitionRoutes::new(layout, own, colocated)),
+        };
+        Some(Routes {
+            partitions: Some(partitions),
+            buckets: node.bucket_routes(),
+            bucket_table,
+            default_timeout: node.default_timeout(),
+        })
+    }
+
+    /// Whether some keys belong to a sibling.
+    pub(super) fn has_siblings(&self) -> bool {
+        self.partitions.as_ref().is_some_and(|p| p.has_siblings)
+    }
+
+    /// Returns the sibling for a key, or `None` if this node should coordinate it.
+    pub(super) fn find(&self, bucket: &str, key: &str) -> Option<Route> {
+        let partitions = self.partitions.as_ref().filter(|p| p.has_siblings)?;
+        let partition = match self.buckets.get(bucket) {
+            Some(route) => {
+                let (name, group) = route.grouping.partition_key(bucket, key);
+                partitions.layout.partition_of(name, &group)
+            }
+            None => partitions.layout.partition_of(bucket, key.as_bytes()),
+        };
+        Some(Route {
+            position: partitions.siblings[usize::from(partition.0)]?,
+            revision: self.revision(bucket),
+        })
+    }
+
+    /// The revision of a bucket's entry. It is the lowest for a bucket that was never created.
+    pub(super) fn revision(&self, bucket: &str) -> (u32, u64) {
+        self.buckets
+            .get(bucket)
+            .map_or((0, 0), |route| route.revision)
+    }
+}
+
+impl PartitionRoutes {
+    fn new(layout: &Layout, own: &NodeSpec, colocated: &ColocatedNodes) -> PartitionRoutes {
+        let on_machine: BTreeMap<_, _> = layout
+            .nodes()
+            .iter()
+            .filter(|node| node.machine_name() == own.machine_name())
+            .map(|node| {
+                (
+                    node.id,
+                    colocated.position(&node.name).filter(|_| node.id != own.id),
+                )
+            })
+            .collect();
+        // Within a region, the order of a preference list is the same for every keyspace.
+        let keyspace = Keyspace::system_keyspace(1).expect("replication factor 1 is valid");
+        let first_on_machine = |partition| {
+            let list = layout.preference(Partition(partition), &keyspace);
+            let mut nodes = list.primaries.iter().chain(&list.fallbacks);
+            *nodes.find_map(|node| on_machine.get(node))?
+        };
+        let has_siblings = on_machine.values().any(Option::is_some);
+        let partitions = if has_siblings { layout.partitions() } else { 0 };
+        PartitionRoutes {
+            layout: layout.clone(),
+            siblings: (0..partitions).map(first_on_machine).collect(),
+            has_siblings,
+        }
+    }
+}

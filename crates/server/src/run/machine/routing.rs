@@ -1,0 +1,188 @@
+//! Hands each keyed request of a node's frontends to the sibling that has the key.
+//!
+//! The frontend authorizes, audits and orders the request. The sibling admits and coordinates it,
+//! as if it came from its own frontend.
+//!
+//! *Invariant:* a write goes to a second node only after the first has rejected it, so it is never
+//! applied twice.
+//!
+//! *Invariant:* a node that is not ready hands over nothing. It may have missed the revocation of
+//! a token, which must not give access to a healthy sibling.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use quorate_access::{AuthError, Credential};
+use quorate_gateway::{
+    Backend, BoxFuture, Experiment, MachineProbe, REJECTION_DELAY, RequestSource,
+    experiments_unsupported,
+};
+use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response};
+
+use super::active::ActiveNode;
+use super::colocated::ColocatedNodes;
+use crate::run::backend::LocalNode;
+
+/// How long after a request's deadline the frontend still waits for the sibling, whose own timeout
+/// response says which replicas were missing.
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// The backend of a node's frontends.
+#[derive(Debug)]
+pub(crate) struct RoutingBackend {
+    own: Arc<ActiveNode>,
+    colocated: Arc<ColocatedNodes>,
+}
+
+impl RoutingBackend {
+    pub(crate) fn new(own: Arc<ActiveNode>, colocated: Arc<ColocatedNodes>) -> RoutingBackend {
+        RoutingBackend { own, colocated }
+    }
+
+    /// Whether this node currently hands the requests for some keys to siblings.
+    fn hands_over(&self) -> bool {
+        self.own.routes().has_siblings() && self.own.node.readiness.is_ready()
+    }
+
+    /// Returns the sibling that should coordinate a request for this key, if any.
+    fn sibling_for(&self, bucket: &str, key: &str) -> Option<Arc<ActiveNode>> {
+        let route = self.own.routes().find(bucket, key)?;
+        let sibling = self.colocated.all()[route.position].active()?;
+        // A client that has just changed the bucket through this node must see its change.
+        let knows_bucket = sibling.routes().revision(bucket) >= route.revision;
+        let is_sibling = Arc::ptr_eq(&sibling.machine, &self.own.machine);
+        (is_sibling && knows_bucket && sibling.is_available()).then_some(sibling)
+    }
+
+    /// Executes a keyed request on the node of this machine that should coordinate it.
+    async fn route(&self, origin: RequestSource, header: Header, request: Request) -> Response {
+        let target = request.target();
+        let sibling = target.and_then(|(bucket, key)| self.sibling_for(bucket, key));
+        let coordinator = &sibling.as_ref().unwrap_or(&self.own).node;
+        // The gateway could not shed the request before it knew the key.
+        if !origin.flow.prefers_backpressure && coordinator.saturated_flows.contains(origin.flow) {
+            coordinator.metrics.record_early_shed();
+            tokio::time::sleep(REJECTION_DELAY).await;
+            return Response::Rejected(Rejection::Overloaded);
+        }
+        match &sibling {
+            Some(sibling) => self.hand_over(&sibling.node, origin, header, request).await,
+            None => self.own.node.submit(header, request, Some(origin)).await,
+        }
+    }
+
+    /// Executes a request on a sibling, or on this node if the sibling stops and the request had no effect.
+    async fn hand_over(
+        &self,
+        sibling: &LocalNode,
+        origin: RequestSource,
+        mut header: Header,
+        request: Request,
+    ) -> Response {
+        if header.timeout_ms == 0 {
+            header.timeout_ms = self.own.routes().default_timeout.as_millis() as u32;
+        }
+        let deadline = Instant::now() + Duration::from_millis(header.timeout_ms.into());
+        // The frontend's time was spent on this thread, so it is no load on the sibling.
+        let remote = RequestSource {
+            frontend_time: Duration::ZERO,
+            ..origin
+        };
+        let submitted = sibling.try_submit(header.clone(), request.clone(), Some(remote));
+        let waited =
+            tokio::time::timeout_at((deadline + RESPONSE_TIME_MAX).into(), submitted).await;
+        let unknown = |timed_out| QuorumTimeout::no_response(timed_out, request.is_write());
+        let response = match waited {
+            Ok(Some(
+                stopping @ Response::Rejected(Rejection::Draining | Rejection::NodeRemoved),
+            )) => stopping,
+            Ok(Some(response)) => return response,
+            // The sibling has failed, possibly after it sent the write to replicas.
+            Ok(None) if request.is_write() => return Response::QuorumTimeout(unknown(false)),
+            Ok(None) => Response::QuorumTimeout(unknown(false)),
+            Err(_) => return Response::QuorumTimeout(unknown(true)),
+        };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        header.timeout_ms = remaining.as_millis() as u32;
+        if header.timeout_ms == 0 {
+            return response;
+        }
+        self.own.node.submit(header, request, Some(origin)).await
+    }
+}
+
+impl Backend for RoutingBackend {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
+        self.call_for(RequestSource::default(), header, request)
+    }
+
+    fn call_for(
+        &self,
+        origin: RequestSource,
+        header: Header,
+        request: Request,
+    ) -> BoxFuture<'_, Response> {
+        if request.target().is_some() && self.hands_over() {
+            Box::pin(self.route(origin, header, request))
+        } else {
+            Box::pin(self.own.node.submit(header, request, Some(origin)))
+        }
+    }
+
+    fn would_shed(&self, flow: Flow) -> bool {
+        self.own.node.saturated_flows.contains(flow) && !self.hands_over()
+    }
+
+    fn count_shed(&self) {
+        self.own.node.metrics.record_early_shed();
+    }
+
+    fn attribute(&self, credential: Option<&str>, _header: &mut Header, request: &Request) {
+        if self.is_sampling() {
+            self.own.node.sampler.record(credential, None, request);
+        }
+    }
+
+    fn is_sampling(&self) -> bool {
+        self.own.node.sampler.is_running()
+    }
+
+    fn clock_correction_ms(&self) -> i64 {
+        self.own.node.clock_correction_ms.load(Ordering::Relaxed)
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        self.own.node.readiness.get()
+    }
+
+    fn probe_machine(&self, probe: MachineProbe) -> Result<(), String> {
+        self.colocated.probe(probe)
+    }
+
+    fn experiment(
+        &self,
+        wanted: Option<Experiment>,
+    ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
+        match &self.own.node.experiments {
+            Some(experiments) => Box::pin(experiments.submit(wanted)),
+            None => Box::pin(async { Err(experiments_unsupported()) }),
+        }
+    }
+
+    fn metrics(&self) -> Result<String, Rejection> {
+        Ok(self.own.node.metrics.text())
+    }
+
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+        self.own.node.access.credential_for_token(token)
+    }
+
+    fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.own.node.access.refresh())
+    }
+
+    fn record_response_status(&self, status: u16) {
+        self.own.node.metrics.http.record_response(status);
+    }
+}

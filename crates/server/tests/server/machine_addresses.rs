@@ -1,0 +1,103 @@
+//! The addresses that the nodes of a process share, and the rules that apply to them.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use quorate_server::{ConfigError, NodeConfig, NodeGroup, init_with_nodes};
+use tempfile::TempDir;
+
+use crate::common::{edit, plans, send_request, until};
+
+/// Creates a cluster of one machine with two nodes, and returns the machine's file.
+fn machine() -> (TempDir, PathBuf) {
+    let mut nodes = plans(2);
+    for node in &mut nodes {
+        node.machine = Some("machine-1".to_owned());
+        node.zone = "machine-1".to_owned();
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let report = init_with_nodes(&dir.path().join("cluster"), nodes).unwrap();
+    (dir, report.nodes[0].config.clone())
+}
+
+fn load(file: &Path, flags: &[(&str, &str)]) -> Result<Vec<NodeConfig>, ConfigError> {
+    let flags = flags
+        .iter()
+        .map(|(key, value)| (key.to_string(), value.to_string()));
+    NodeConfig::load_all(file, [], flags.collect::<BTreeMap<_, _>>())
+}
+
+fn status(address: SocketAddr, path: &str) -> u16 {
+    send_request("GET", &format!("http://{address}{path}"), &[], "").status
+}
+
+#[test]
+fn unsafe_or_ambiguous_addresses_are_rejected() {
+    let (_dir, file) = machine();
+    let error = |flags: &[(&str, &str)]| load(&file, flags).unwrap_err().to_string();
+    for key in [
+        "machine_http_listen",
+        "machine_admin_listen",
+        "machine_redis_listen",
+    ] {
+        let error = error(&[(key, "0.0.0.0:6000")]);
+        assert!(error.contains(key) && error.contains("insecure"), "{error}");
+    }
+    let taken = load(&file, &[]).unwrap()[1].frontends.listen.to_string();
+    let in_use = error(&[("machine_redis_listen", &taken)]);
+    assert!(in_use.contains("http_listen of node-2"), "{in_use}");
+
+    let shared = [("machine_http_listen", "127.0.0.1:6000")];
+    let token = "http_authentication = \"token\"";
+    edit(&file, "[nodes.node-2]", &format!("[nodes.node-2]\n{token}"));
+    let differs = error(&shared);
+    assert!(differs.contains("share a machine address"), "{differs}");
+    load(&file, &[("machine_http_listen", "none")]).unwrap();
+
+    edit(&file, token, "machine_redis_listen = \"127.0.0.1:6001\"");
+    let misplaced = error(&shared);
+    assert!(misplaced.contains("above the [nodes.NAME]"), "{misplaced}");
+}
+
+#[test]
+fn nodes_of_two_clusters_cannot_share_an_address() {
+    let (_first_dir, first) = machine();
+    let (_second_dir, second) = machine();
+    let flags = [("machine_http_listen", "127.0.0.1:0")];
+    let nodes = vec![
+        load(&first, &flags).unwrap().remove(0),
+        load(&second, &flags).unwrap().remove(1),
+    ];
+    let error = NodeGroup::start(nodes).unwrap_err().to_string();
+    assert!(error.contains("different clusters"), "{error}");
+}
+
+#[test]
+fn a_machine_address_has_its_own_routes_and_is_exclusive() {
+    let (_dir, file) = machine();
+    let flags = [
+        ("machine_http_listen", "127.0.0.1:0"),
+        ("machine_admin_listen", &quorate_tests::free_address()),
+    ];
+    let nodes = NodeGroup::start(load(&file, &flags).unwrap()).unwrap();
+    let own = nodes.iter().next().unwrap().http_addr();
+    until("readiness", || status(own, "/readyz?all") == 200);
+    let http = nodes.machine_addresses().http.unwrap();
+    let admin = nodes.machine_addresses().admin.unwrap();
+    assert_eq!(
+        [http, admin, own].map(|at| status(at, "/metrics")),
+        [403, 200, 200]
+    );
+    assert_eq!(
+        [http, admin, own].map(|at| status(at, "/v1/buckets")),
+        [200, 403, 200]
+    );
+
+    let (_second_dir, second) = machine();
+    let configs = load(&second, &[("machine_http_listen", &http.to_string())]).unwrap();
+    let data = configs[0].data_dir.join("db");
+    let error = NodeGroup::start(configs).unwrap_err().to_string();
+    assert!(error.contains("already in use"), "{error}");
+    assert!(!data.exists());
+}
