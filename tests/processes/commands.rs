@@ -314,6 +314,41 @@ fn init_does_not_overwrite_a_cluster() {
 }
 
 #[test]
+fn machines_get_the_same_port_unless_they_share_a_host() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = temp_dir.path().to_str().expect("a path in UTF-8");
+    let hosts = "db1,db2,db1";
+    let init = bare(&["init", dir, "--host", hosts, "--nodes-per-machine", "2"]).expect(0);
+    assert!(init.text().contains("http://127.0.0.1:7399"), "{init:?}");
+    assert!(!init.stderr.contains("one core"), "{init:?}");
+    let enroll = |host, count| bare(&["enroll", dir, "--host", host, "--nodes", count]).expect(0);
+    assert!(enroll("db3", "2").text().contains("http://127.0.0.1:7400"));
+    let _ = enroll("db1", "2");
+    let _ = enroll("db4", "1");
+    let ports = [1, 2, 3, 4, 5, 6].map(|machine| {
+        let file = temp_dir.path().join(format!("machine-{machine}.toml"));
+        let text = fs::read_to_string(file).expect("a configuration");
+        let (_, rest) = text.split_once("machine_http_listen = \"127.0.0.1:")?;
+        rest[..4].parse::<u16>().ok()
+    });
+    assert_eq!(ports[..5], [7400, 7400, 7399, 7400, 7398].map(Some));
+    assert_eq!(ports[5], None, "a single node needs no machine address");
+
+    let single = bare(&["enroll", dir, "--host", "db5"]).expect(0);
+    assert!(single.stderr.contains("use --nodes 2"), "{single:?}");
+}
+
+#[test]
+fn init_says_that_it_uses_one_core_per_host() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = temp_dir.path().to_str().expect("a path in UTF-8");
+    let init = bare(&["init", dir, "--host", "db1,db2,db3"]).expect(0);
+    assert!(init.stderr.contains("--nodes-per-machine"), "{init:?}");
+    let enroll = bare(&["enroll", dir, "--host", "db4"]).expect(0);
+    assert!(!enroll.stderr.contains("--nodes"), "{enroll:?}");
+}
+
+#[test]
 fn ready_reports_the_endpoint_even_if_it_has_not_joined() {
     let mut cluster = Cluster::init_with_capacity(1, 1);
     cluster.enroll(2);

@@ -95,7 +95,13 @@ impl Cluster {
     #[must_use]
     pub fn init_by(mut init: Command, nodes: u16, room: u16, more: &[&str]) -> Cluster {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let base_port = free_base_port(nodes + room);
+        // Machines with several nodes count down from the base port.
+        let machines_max = if more.contains(&"--nodes-per-machine") {
+            u16::midpoint(nodes, room)
+        } else {
+            room / 2
+        };
+        let base_port = free_base_port(machines_max + nodes + room) + machines_max;
         let cluster = Cluster {
             nodes: (0..nodes + room).map(|_| None).collect(),
             members: nodes,
@@ -184,6 +190,13 @@ impl Cluster {
     #[must_use]
     pub fn address(&self, number: u16) -> String {
         format!("{}:{}", self.host, self.base_port + number)
+    }
+
+    /// The HTTP address of a machine with several nodes. Such machines are numbered from 1, in the
+    /// order of their creation.
+    #[must_use]
+    pub fn machine_address(&self, number: u16) -> String {
+        format!("{}:{}", self.host, self.base_port + 1 - number)
     }
 
     /// The URL of a node.

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
-use quorate_server::EnrollOptions;
+use quorate_server::{EnrollOptions, Membership};
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -25,7 +25,8 @@ pub(crate) struct EnrollArgs {
     /// Enroll a machine that runs this many nodes in one process
     ///
     /// The command writes MACHINE.toml, MACHINE.json and a directory for each node. MACHINE is the
-    /// value of --machine, or machine-I. The nodes get consecutive ports.
+    /// value of --machine, or machine-I. The nodes get consecutive ports. The machine serves HTTP
+    /// at the cluster's base port, or at the next lower one that is free on its host.
     #[arg(long, value_name = "N", conflicts_with = "name")]
     nodes: Option<NonZeroU16>,
 
@@ -72,7 +73,10 @@ impl EnrollArgs {
                 quorate_server::enroll_machine(&self.dir, &options, count).map_err(Failure::new)?;
             let first = &enrolled.nodes[0].name;
             let last = &enrolled.nodes[enrolled.nodes.len() - 1].name;
-            let name = format!("{} ({first} to {last})", enrolled.name);
+            let http = enrolled
+                .machine_http
+                .map_or_else(String::new, |address| format!(", http://{address}"));
+            let name = format!("{} ({first} to {last}{http})", enrolled.name);
             return match format {
                 Format::Json => output::json(&enrolled),
                 Format::Table => print_enrollment(&name, &enrolled.config, &enrolled.machine),
@@ -82,7 +86,29 @@ impl EnrollArgs {
         match format {
             Format::Json => output::json(&enrolled),
             Format::Table => print_enrollment(&enrolled.name, &enrolled.config, &enrolled.node),
+        }?;
+        if options.machine.is_none() {
+            suggest_node_count(&self.dir, &enrolled.name);
         }
+        Ok(())
+    }
+}
+
+/// Suggests `--nodes` if the other machines in the new node's region run several nodes.
+fn suggest_node_count(dir: &Path, name: &str) {
+    let (Ok(nodes), Ok(membership)) = (quorate_server::enrolled_nodes(dir), Membership::read(dir))
+    else {
+        return;
+    };
+    let Some(node) = nodes.iter().find(|node| node.name == name) else {
+        return;
+    };
+    let count = membership.nodes_per_machine(&node.region);
+    if count > 1 {
+        output::remark(&format!(
+            "\n{name} uses one core, but other machines run {count} nodes each. To enroll such a \
+             machine instead, use --nodes {count}."
+        ));
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use quorate_server::InitOptions;
+use quorate_report::{group_in_order, is_loopback};
+use quorate_server::{InitOptions, InitReport};
 
 use crate::failure::Failure;
 use crate::options::ValidityArgs;
@@ -12,8 +13,9 @@ use crate::output::{self, Format};
 ///
 /// Creates a cluster CA, node-I.toml and a certificate for each node, and client.toml for clients.
 /// With --nodes-per-machine, all nodes on a machine share one machine-I.toml. Node I, counted from
-/// 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. The CA private key stays in DIR/ca,
-/// and is needed only to enroll nodes and to renew certificates.
+/// 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. A machine with several nodes also
+/// serves HTTP at the base port itself; machines that share a host count down from it. The CA
+/// private key stays in DIR/ca, and is needed only to enroll nodes and to renew certificates.
 #[derive(clap::Args)]
 pub(crate) struct InitArgs {
     /// Output directory; must not already contain a cluster
@@ -23,11 +25,11 @@ pub(crate) struct InitArgs {
     #[arg(long)]
     nodes: Option<u16>,
 
-    /// Nodes per machine; use one per CPU core
+    /// Nodes per machine; use one per CPU core [default: 1]
     ///
     /// One process runs all nodes on a machine. Replicas of a key never share a machine.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    nodes_per_machine: u16,
+    #[arg(long, value_name = "N")]
+    nodes_per_machine: Option<u16>,
 
     /// Number of partitions: a power of two up to 4096 [default: 256 for up to 24 nodes per region,
     /// higher for larger clusters]
@@ -82,11 +84,12 @@ impl InitArgs {
             1 => 3,
             many => u16::try_from(many).unwrap_or(u16::MAX),
         };
+        let nodes_per_machine = self.nodes_per_machine.unwrap_or(1);
         let options = InitOptions {
             nodes: self
                 .nodes
-                .unwrap_or(machines.saturating_mul(self.nodes_per_machine)),
-            nodes_per_machine: self.nodes_per_machine,
+                .unwrap_or(machines.saturating_mul(nodes_per_machine)),
+            nodes_per_machine,
             partitions: self.partitions,
             regions: self.regions,
             hosts: self.host,
@@ -102,18 +105,19 @@ impl InitArgs {
         if format == Format::Json {
             return output::json(&report);
         }
-        let mut table = output::table(&["NODE", "CONFIG", "QUIC", "HTTP"]);
-        for node in &report.nodes {
-            let config = node.config.display().to_string();
-            let http = format!("http://{}", node.http);
-            table.add_row([
-                node.name.as_str(),
-                config.as_str(),
-                node.quic.as_str(),
-                http.as_str(),
-            ]);
+        if nodes_per_machine == 1 {
+            print_nodes(&report)?;
+        } else {
+            print_machines(&report)?;
         }
-        output::lines(&table.trim_fmt())?;
+        let is_local = report.nodes.iter().all(|node| is_loopback(&node.quic));
+        let has_one_node_per_host = options.hosts.len() == report.nodes.len();
+        if self.nodes_per_machine.is_none() && has_one_node_per_host && !is_local {
+            output::remark(
+                "\nThis cluster uses one core per host. To use N cores, create it with \
+                 --nodes-per-machine N.",
+            );
+        }
         output::remark(&format!(
             "\nThe partition count ({}) can never change. It allows up to {} nodes per region.",
             report.partitions, report.max_nodes_per_region
@@ -122,7 +126,7 @@ impl InitArgs {
             "\nStart each {} with: quorate server --config FILE\nIf you use other data \
              directories, run once on one node: quorate create-cluster --config FILE\nThen \
              configure the CLI with: export QUORATE_CONFIG={}",
-            if self.nodes_per_machine == 1 {
+            if nodes_per_machine == 1 {
                 "node"
             } else {
                 "machine"
@@ -131,4 +135,41 @@ impl InitArgs {
         ));
         Ok(())
     }
+}
+
+fn print_nodes(report: &InitReport) -> Result<(), Failure> {
+    let mut table = output::table(&["NODE", "CONFIG", "QUIC", "HTTP"]);
+    for node in &report.nodes {
+        let config = node.config.display().to_string();
+        let http = format!("http://{}", node.http);
+        table.add_row([
+            node.name.as_str(),
+            config.as_str(),
+            node.quic.as_str(),
+            http.as_str(),
+        ]);
+    }
+    output::lines(&table.trim_fmt())
+}
+
+fn print_machines(report: &InitReport) -> Result<(), Failure> {
+    let mut table = output::table(&["MACHINE", "CONFIG", "NODES", "QUIC", "HTTP"]);
+    for nodes in group_in_order(&report.nodes, |node| &node.config) {
+        let first = nodes[0];
+        let last = nodes[nodes.len() - 1];
+        let name = first
+            .config
+            .file_stem()
+            .unwrap_or_default()
+            .to_string_lossy();
+        let last_port = last.quic.rsplit(':').next().unwrap_or_default();
+        table.add_row([
+            name.to_string(),
+            first.config.display().to_string(),
+            format!("{} to {}", first.name, last.name),
+            format!("{}-{last_port}", first.quic),
+            format!("http://{}", report.machine_http[&*name]),
+        ]);
+    }
+    output::lines(&table.trim_fmt())
 }

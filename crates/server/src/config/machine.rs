@@ -1,9 +1,10 @@
 //! The addresses that all nodes of a machine share.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 use super::frontends::default_admin_address;
-use super::sources::MergedSettings;
+use super::sources::{MergedSettings, from_file};
 use super::{ConfigError, NodeConfig, SettingSource};
 
 /// The settings that decide what a client of a machine address may do. Any node may get the
@@ -81,6 +82,18 @@ impl MergedSettings<'_> {
         }
         Ok(addresses)
     }
+}
+
+/// Reads the ports of the machine addresses that a file sets. It does not validate the file, which
+/// may be meant for another host.
+pub(crate) fn read_machine_ports(file: &Path) -> Result<Vec<u16>, ConfigError> {
+    let ports = from_file(file)?
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| key.starts_with("machine_"))
+        .filter_map(|(_, setting)| setting.text.rsplit_once(':')?.1.parse().ok())
+        .collect();
+    Ok(ports)
 }
 
 /// Whether the two addresses cannot be bound at the same time.

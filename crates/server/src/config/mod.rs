@@ -37,6 +37,7 @@ pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
 pub use machine::MachineAddresses;
+pub(crate) use machine::read_machine_ports;
 pub use reserve::DiskReserve;
 pub(crate) use shared::read_shared_settings;
 pub use table::{KEYS, NodeConfig};

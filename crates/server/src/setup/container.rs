@@ -83,7 +83,8 @@ impl Container {
     /// [`InitError`]. Some files may then exist in `dir`.
     pub fn write_node(&self, dir: &Path, generation: u64) -> Result<(), InitError> {
         let node = &self.node;
-        self.files.write_nodes(dir, &node.name, &[node], generation)
+        self.files
+            .write_nodes(dir, &node.name, &[node], None, generation)
     }
 
     /// Writes or replaces `client.toml` and the directory `client`, for a client with all roles.

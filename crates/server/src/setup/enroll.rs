@@ -1,11 +1,12 @@
 //! Creates the files of new nodes, machines and clients, with the key of the cluster's CA.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_report::is_loopback;
+use quorate_report::{group_in_order, is_loopback};
 use quorate_ring::{Layout, MAX_NODES, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Identity};
 use serde::Serialize;
@@ -15,8 +16,9 @@ use super::files::{
     read_json, register_node, write_client, write_identity, write_json,
 };
 use super::init::{addresses, check_name};
+use super::machine_port::UsedPorts;
 use super::members::Membership;
-use crate::config::read_shared_settings;
+use crate::config::{read_machine_ports, read_shared_settings};
 
 /// The node to enroll.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -56,7 +58,7 @@ pub fn enroll(dir: &Path, options: &EnrollOptions) -> Result<NodeFiles, InitErro
     let node = plan_node(&dir, options, &nodes)?;
     register_node(&ca, &node)?;
     let staging = create_staging_dir(&dir)?;
-    files.write_nodes(staging.path(), &node.name, &[&node], 0)?;
+    files.write_nodes(staging.path(), &node.name, &[&node], None, 0)?;
     move_into(staging.path(), &dir)?;
     Ok(NodeFiles::new(&dir, &node.name, &node))
 }
@@ -72,6 +74,9 @@ pub struct NodeConfigBundle {
     pub machine: PathBuf,
     /// The nodes, in order.
     pub nodes: Vec<NodeFiles>,
+    /// The HTTP address that the nodes share. `None` if there is only one node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_http: Option<SocketAddr>,
 }
 
 /// Like [`enroll()`], for a new machine whose `count` nodes run in one process. The nodes get the
@@ -95,7 +100,7 @@ pub fn enroll_machine(
     let ca = dir.join("ca");
     let mut nodes = registered_nodes(&ca)?;
     files.settings = inherited_settings(&dir, &nodes)?;
-    files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
+    let membership = Membership::read(&dir)?;
     let name = unused_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
     let known = nodes.len();
     for offset in 0..count.get() {
@@ -113,9 +118,11 @@ pub fn enroll_machine(
         nodes.push(plan_node(&dir, &options, &nodes)?);
     }
     let new: Vec<&NodeSpec> = nodes[known..].iter().collect();
+    let machine_http = used_ports(&dir, &nodes, &membership)?.reserve(&new, base_port(&nodes))?;
+    files.layout = membership.layout_for_new_node(files.layout);
     new.iter().try_for_each(|node| register_node(&ca, node))?;
     let staging = create_staging_dir(&dir)?;
-    files.write_nodes(staging.path(), &name, &new, 0)?;
+    files.write_nodes(staging.path(), &name, &new, machine_http, 0)?;
     let description = format!("{name}.json");
     write_json(&staging.path().join(&description), &new)?;
     move_into(staging.path(), &dir)?;
@@ -127,7 +134,40 @@ pub fn enroll_machine(
             .map(|node| NodeFiles::new(&dir, &name, node))
             .collect(),
         name,
+        machine_http,
     })
+}
+
+/// The ports of all nodes that have not been removed, and of their machines.
+fn used_ports(
+    dir: &Path,
+    nodes: &[NodeSpec],
+    membership: &Membership,
+) -> Result<UsedPorts, InitError> {
+    let nodes = nodes.iter().filter(|node| !membership.is_removed(node.id));
+    let mut used = UsedPorts::of_nodes(nodes.clone());
+    for machine in group_in_order(nodes, |node| node.machine_name()) {
+        let file = dir.join(format!("{}.toml", machine[0].machine_name()));
+        if !file.exists() {
+            continue;
+        }
+        let ports =
+            read_machine_ports(&file).map_err(|error| InitError::Options(error.to_string()))?;
+        for port in ports {
+            used.insert(machine[0], port);
+        }
+    }
+    Ok(used)
+}
+
+/// The base port that `init` was given, which is just below the first node's port.
+fn base_port(nodes: &[NodeSpec]) -> u16 {
+    let first = nodes.first().and_then(quic_port);
+    first.map_or(7400, |port| port.saturating_sub(1))
+}
+
+fn quic_port(node: &NodeSpec) -> Option<u16> {
+    node.quic.rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns a name that no node, machine or file uses: `wanted` if given, or else the first free
@@ -174,11 +214,7 @@ fn plan_node(
 ) -> Result<NodeSpec, InitError> {
     let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
     let name = unused_name(dir, nodes, options.name.as_deref(), "node", id)?;
-    let highest_port = nodes
-        .iter()
-        .filter_map(|node| node.quic.rsplit_once(':')?.1.parse::<u16>().ok())
-        .max()
-        .unwrap_or(7400);
+    let highest_port = nodes.iter().filter_map(quic_port).max().unwrap_or(7400);
     let port = options
         .port
         .or(highest_port.checked_add(1))

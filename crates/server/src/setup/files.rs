@@ -154,12 +154,13 @@ impl ClusterFiles {
     }
 
     /// Writes the configuration `config.toml`, and a directory for each of its nodes. One process
-    /// runs all of these nodes.
+    /// runs all of these nodes, and serves HTTP for all of them at `machine_http`.
     pub(crate) fn write_nodes(
         &self,
         dir: &Path,
         config: &str,
         nodes: &[&NodeSpec],
+        machine_http: Option<SocketAddr>,
         generation: u64,
     ) -> Result<(), InitError> {
         let valid = self.authority.lifetime();
@@ -173,7 +174,7 @@ impl ClusterFiles {
             let identity = Identity::Node(node.id.0);
             write_identity(&own, &self.authority, &identity, generation, valid)?;
         }
-        let text = render_node_toml(nodes, &self.settings);
+        let text = render_node_toml(nodes, machine_http, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
     }
 }
@@ -219,7 +220,11 @@ pub(crate) fn write_identity(
 }
 
 /// The configuration of one node, or of all nodes of a machine.
-fn render_node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
+fn render_node_toml(
+    nodes: &[&NodeSpec],
+    machine_http: Option<SocketAddr>,
+    settings: &str,
+) -> String {
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
     let scope = match names.len() {
         1 => "",
@@ -233,6 +238,15 @@ fn render_node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
 {settings}"#,
         names.join(", ")
     );
+    if let Some(address) = machine_http {
+        text.push_str(&format!(
+            r#"
+# The machine's address for HTTP clients and monitoring, which all its nodes serve.
+# Loopback only. Remote access requires http_authentication, http_certificate and http_key.
+machine_http_listen = "{address}"
+"#
+        ));
+    }
     for node in nodes {
         let name = &node.name;
         let heading = match names.len() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_access::OPERATOR;
 use quorate_node::max_feature_level;
+use quorate_report::group_in_order;
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, check_reachable};
 use rand::RngCore;
@@ -17,6 +18,7 @@ use super::files::{
     ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, create_staging_dir, io_error,
     move_into, register_node, write, write_client, write_json,
 };
+use super::machine_port::UsedPorts;
 use crate::feature_levels::feature_levels;
 use crate::host::start_marker::StartMarker;
 
@@ -34,7 +36,8 @@ pub struct InitOptions {
     /// The host at which all nodes are reached, or one host for each machine, in order. Hosts are
     /// given without a port.
     pub hosts: Vec<String>,
-    /// Node I (counted from 1) uses this port + I: UDP for QUIC and TCP for HTTP.
+    /// Node I (counted from 1) uses this port + I: UDP for QUIC and TCP for HTTP. A machine with
+    /// several nodes uses this port itself, or the next lower ones if machines share a host.
     pub base_port: u16,
     /// The cluster's certificate lifetime. No certificate outlives the CA.
     pub valid: Duration,
@@ -72,6 +75,9 @@ pub struct InitReport {
     pub max_nodes_per_region: usize,
     /// The nodes, in order.
     pub nodes: Vec<NodeFiles>,
+    /// The HTTP address of each machine that runs several nodes, by machine name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub machine_http: BTreeMap<String, SocketAddr>,
 }
 
 /// Creates a cluster's files in a directory. The directory may exist, but must not contain a
@@ -132,6 +138,7 @@ fn create(
         configs.entry(node.machine_name()).or_default().push(node);
     }
     check_no_cluster(&dir, &configs)?;
+    let machine_http = plan_machine_addresses(files.layout.nodes(), options.base_port)?;
 
     let parent = dir.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(parent).map_err(io_error("make", parent))?;
@@ -141,7 +148,8 @@ fn create(
     files.authority.save(&ca)?;
     write(&ca.join("secret"), &files.secret, 0o600)?;
     for (config, nodes) in &configs {
-        files.write_nodes(staged, config, nodes, 0)?;
+        let http = machine_http.get(*config).copied();
+        files.write_nodes(staged, config, nodes, http, 0)?;
         for node in nodes {
             register_node(&ca, node)?;
             // Skip the start marker for a configuration in /etc. Its data directory is in /var/lib,
@@ -166,7 +174,22 @@ fn create(
         nodes: nodes
             .map(|node| NodeFiles::new(&dir, node.machine_name(), node))
             .collect(),
+        machine_http,
     })
+}
+
+fn plan_machine_addresses(
+    nodes: &[NodeSpec],
+    base_port: u16,
+) -> Result<BTreeMap<String, SocketAddr>, InitError> {
+    let mut used = UsedPorts::of_nodes(nodes);
+    let mut addresses = BTreeMap::new();
+    for machine in group_in_order(nodes, |node| node.machine_name()) {
+        if let Some(address) = used.reserve(&machine, base_port)? {
+            addresses.insert(machine[0].machine_name().to_owned(), address);
+        }
+    }
+    Ok(addresses)
 }
 
 fn plan_nodes(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {

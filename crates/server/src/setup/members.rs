@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use quorate_protocol::NodeLayoutStatus;
-use quorate_report::is_loopback;
+use quorate_report::{group_in_order, is_loopback};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
@@ -109,6 +109,21 @@ impl Membership {
     #[must_use]
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.removed.iter().any(|node| node.id == id)
+    }
+
+    /// The median node count of the machines in a region, or of all machines if the region has
+    /// none. A new machine should run as many nodes.
+    #[must_use]
+    pub fn nodes_per_machine(&self, region: &str) -> usize {
+        let is_new_region = self.members.iter().all(|node| node.region != region);
+        let nodes = self
+            .members
+            .iter()
+            .filter(|node| is_new_region || node.region == region);
+        let machines = group_in_order(nodes, |node| node.machine_name());
+        let mut counts: Vec<usize> = machines.iter().map(Vec::len).collect();
+        counts.sort_unstable();
+        counts.get(counts.len() / 2).copied().unwrap_or(1)
     }
 
     /// Returns the layout through which a new node finds the cluster: `first`, or the current

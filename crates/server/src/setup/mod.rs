@@ -5,4 +5,5 @@ pub(crate) mod enroll;
 pub(crate) mod files;
 pub(crate) mod founding;
 pub(crate) mod init;
+pub(crate) mod machine_port;
 pub(crate) mod members;
