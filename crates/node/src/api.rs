@@ -415,6 +415,13 @@ pub struct RecordCacheStats {
 pub struct BucketRoute {
     /// The rule that maps the bucket's keys to partitions.
     pub grouping: quorate_crdt::KeyGrouping,
-    /// The generation and version of the bucket's entry. A later entry compares greater.
-    pub revision: (u32, u64),
+    /// The revision of the bucket's entry.
+    pub revision: BucketRevision,
+}
+
+/// Orders the entries of one bucket. The default is that of a bucket that was never created.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct BucketRevision {
+    pub(crate) generation: u32,
+    pub(crate) version: u64,
 }

@@ -65,8 +65,8 @@ mod time;
 
 pub use admission::{AdmissionController, AdmissionDecision, Permit, RequestCost};
 pub use api::{
-    BucketRoute, Caller, Event, Input, LocalReplicaEvent, Output, Overwrite, RecordCacheStats,
-    RequestLogConfig, SlowRequest, StartCommand, WorkClass,
+    BucketRevision, BucketRoute, Caller, Event, Input, LocalReplicaEvent, Output, Overwrite,
+    RecordCacheStats, RequestLogConfig, SlowRequest, StartCommand, WorkClass,
 };
 pub use config::{BucketDefaults, Config, DataLossCause, Limits};
 pub use coordinator::request_log::reply_label;

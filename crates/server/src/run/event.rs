@@ -83,9 +83,19 @@ pub(crate) enum Event {
     Reopen,
     /// The node must drain its pending requests and exit.
     Stop,
-    /// The node's thread must wait for a value, and panic if the sender is dropped instead.
+    /// The node's thread must run a test's code, which may block or panic.
     #[cfg(test)]
-    Stall(std::sync::mpsc::Receiver<()>),
+    Run(InjectedFault),
+}
+
+#[cfg(test)]
+pub(crate) struct InjectedFault(pub(crate) Box<dyn FnOnce() + Send>);
+
+#[cfg(test)]
+impl std::fmt::Debug for InjectedFault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("InjectedFault")
+    }
 }
 
 impl Event {

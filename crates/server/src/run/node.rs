@@ -354,6 +354,10 @@ fn run_once(
     started: &mut Option<ListenAddresses>,
     backoff: ReopenBackoff,
 ) -> Result<bool, StartError> {
+    // The process has checked this at its start, but the node's files may have been replaced since.
+    if !checked.config.machine.is_empty() && colocated.is_foreign(checked) {
+        return Err(StartError::ForeignNode);
+    }
     let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .event_interval(TASKS_PER_TICK)

@@ -20,7 +20,11 @@ pub(crate) fn liveness(gateway: &Gateway) -> Result<HttpResponse, Problem> {
 
 pub(crate) fn readiness(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
     let mut parameters = parts.uri.query().unwrap_or_default().split('&');
-    let needs_all = parameters.any(|parameter| matches!(parameter, "all" | "all=" | "all=true"));
+    // Any other value means true, because a script must not mistake one ready node for all.
+    let needs_all = parameters.any(|parameter| match parameter.split_once('=') {
+        Some((name, value)) => name == "all" && value != "false",
+        None => parameter == "all",
+    });
     let ready = if needs_all {
         gateway.backend.probe_machine(MachineProbe::AllReady)
     } else if gateway.is_machine_address {

@@ -50,7 +50,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{DEFAULT_KEYSPACE_NAME, KeyspaceId, NodeId};
 
-use crate::api::BucketRoute;
+use crate::api::{BucketRevision, BucketRoute};
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::config::{BucketDefaults, Config};
@@ -489,7 +489,10 @@ impl BucketCatalog {
             .map(|known| {
                 let route = BucketRoute {
                     grouping: known.policy.grouping.clone(),
-                    revision: (known.entry.generation, known.entry.version),
+                    revision: BucketRevision {
+                        generation: known.entry.generation,
+                        version: known.entry.version,
+                    },
                 };
                 (known.entry.name.clone(), route)
             })

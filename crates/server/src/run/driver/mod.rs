@@ -491,7 +491,9 @@ impl Driver {
             let remaining = until.saturating_duration_since(Instant::now());
             let awaits_clients = remaining > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
                 && self.connections.clients().next().is_some();
-            let is_idle = self.pending.is_empty() && !self.revocation.is_saving();
+            let is_idle = self.pending.is_empty()
+                && !self.revocation.is_saving()
+                && !self.config.registration.active.has_hand_overs();
             remaining.is_zero() || (is_idle && self.node.is_drained() && !awaits_clients)
         })
     }
@@ -628,7 +630,7 @@ impl Driver {
                 self.is_stopping = true;
             }
             #[cfg(test)]
-            Event::Stall(resume) => resume.recv().expect("injected panic"),
+            Event::Run(fault) => (fault.0)(),
             Event::Reopen => {
                 self.is_reopening = !self.is_stopping;
                 self.is_stopping = true;

@@ -7,16 +7,28 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
-use quorate_gateway::{ACCEPT_PAUSE, AcceptedConnection};
+use quorate_gateway::{ACCEPT_PAUSE, AcceptedConnection, MachineProbe};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tokio::sync::mpsc::error::TrySendError;
 
 use super::colocated::{ColocatedNode, ColocatedNodes};
 use super::serving::{Inbox, MachineInboxes};
 use crate::config::MachineAddresses;
 use crate::run::frontends;
 use crate::run::start_error::StartError;
+
+/// After a start, connections wait this long for all nodes to be ready. Otherwise the first ready
+/// node would get all clients that are reconnecting, and keep them.
+const START_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// How often the acceptor checks the nodes during a start.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often the acceptor retries while the inboxes are full.
+const INBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Selects a node's inbox for one address.
 type InboxSelector = fn(&MachineInboxes) -> Option<&Inbox>;
@@ -105,10 +117,36 @@ async fn accept(listener: Option<TcpListener>, nodes: Arc<ColocatedNodes>, inbox
     let Some(listener) = listener else {
         return;
     };
+    // Opening the databases may take minutes. Close connections meanwhile, so that their requests
+    // do not run long after their clients have given up.
+    let is_any_running = || nodes.all().iter().any(|node| node.active().is_some());
+    tokio::select! {
+        biased;
+        () = wait_until(is_any_running) => {}
+        () = async { loop { drop(next_connection(&listener).await) } } => {}
+    }
+    let all_ready = wait_until(|| nodes.probe(MachineProbe::AllReady).is_ok());
+    let _ = tokio::time::timeout(START_WAIT_MAX, all_ready).await;
+    loop {
+        let mut connection = next_connection(&listener).await;
+        while let Some(waiting) = hand_out(connection, &nodes, inbox) {
+            connection = waiting;
+            tokio::time::sleep(INBOX_POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    }
+}
+
+async fn next_connection(listener: &TcpListener) -> AcceptedConnection {
     loop {
         let accepted = listener.accept().await;
         match accepted.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
-            Ok(connection) => hand_out(connection, &nodes, inbox),
+            Ok(connection) => return connection,
             Err(error) => {
                 tracing::debug!(%error, "failed to accept connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -120,20 +158,34 @@ async fn accept(listener: Option<TcpListener>, nodes: Arc<ColocatedNodes>, inbox
 /// Gives a connection to the ready node with the fewest connections. If no node is ready, another
 /// running one gets it, so that probes, metrics and requests with small quorums still work. If none
 /// is running, the connection is closed.
-fn hand_out(mut connection: AcceptedConnection, nodes: &ColocatedNodes, inbox: InboxSelector) {
-    let mut running: Vec<_> = nodes
+///
+/// Returns the connection if the inboxes of all suitable nodes are full.
+fn hand_out(
+    connection: AcceptedConnection,
+    nodes: &ColocatedNodes,
+    inbox: InboxSelector,
+) -> Option<AcceptedConnection> {
+    let running: Vec<_> = nodes
         .all()
         .iter()
         .filter_map(ColocatedNode::active)
         .collect();
-    running.sort_by_cached_key(|node| {
-        let connections = inbox(&node.inboxes).map(Inbox::connections);
-        (!node.is_available(), !node.is_responsive(), connections)
-    });
-    for inbox in running.iter().filter_map(|node| inbox(&node.inboxes)) {
-        match inbox.sender.try_send(connection) {
-            Ok(()) => return,
-            Err(error) => connection = error.into_inner(),
-        }
-    }
+    let (_, inbox) = running
+        .iter()
+        .filter_map(|node| Some((node, inbox(&node.inboxes)?)))
+        .filter(|(_, inbox)| !inbox.sender.is_closed())
+        .min_by_key(|(node, inbox)| {
+            let is_full = inbox.sender.capacity() == 0;
+            (
+                !node.is_available(),
+                !node.is_responsive(),
+                is_full,
+                inbox.connections(),
+            )
+        })?;
+    inbox
+        .sender
+        .try_send(connection)
+        .err()
+        .map(TrySendError::into_inner)
 }

@@ -23,6 +23,8 @@ pub(crate) struct ActiveNode {
     /// When the event loop last ran, in milliseconds since `started`.
     heartbeat_ms: AtomicU64,
     routes: RwLock<Routes>,
+    /// Each request of this node's frontends that runs on a sibling holds a reference.
+    hand_overs: Arc<()>,
 }
 
 impl ActiveNode {
@@ -34,6 +36,7 @@ impl ActiveNode {
             started: Instant::now(),
             heartbeat_ms: AtomicU64::new(0),
             routes: RwLock::default(),
+            hand_overs: Arc::default(),
         }
     }
 
@@ -56,6 +59,16 @@ impl ActiveNode {
     /// Whether the node may get requests and connections from others.
     pub(super) fn is_available(&self) -> bool {
         self.node.readiness.is_ready() && self.is_responsive()
+    }
+
+    /// Counts a request that runs on a sibling, until the result is dropped.
+    pub(super) fn count_hand_over(&self) -> Arc<()> {
+        Arc::clone(&self.hand_overs)
+    }
+
+    /// Whether a client of this node waits for a sibling. A stopping node must wait for it too.
+    pub(crate) fn has_hand_overs(&self) -> bool {
+        Arc::strong_count(&self.hand_overs) > 1
     }
 
     pub(super) fn routes(&self) -> RwLockReadGuard<'_, Routes> {

@@ -66,7 +66,7 @@ impl ColocatedNode {
     fn alive(&self) -> Result<(), String> {
         match self.active().map(|active| active.silence()) {
             Some(silence) if silence >= HANGS_AFTER => {
-                Err(format!("thread has hung for {}s", silence.as_secs()))
+                Err(format!("event loop has hung for {}s", silence.as_secs()))
             }
             _ => Ok(()),
         }
@@ -98,6 +98,14 @@ impl ColocatedNodes {
         let key = (node.layout.cluster(), node.own.machine_name().to_owned());
         let mut machines = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(machines.entry(key).or_default())
+    }
+
+    /// Whether a node belongs to another cluster or machine than those that have run so far.
+    pub(crate) fn is_foreign(&self, node: &ValidatedConfig) -> bool {
+        let machines = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
+        machines.keys().any(|(cluster, machine)| {
+            *cluster != node.layout.cluster() || machine != node.own.machine_name()
+        })
     }
 
     /// Shows a node to the others until the result is dropped, which a panic also does.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node::{BucketRoute, Node};
+use quorate_node::{BucketRevision, BucketRoute, Node};
 use quorate_ring::{Keyspace, Layout, NodeSpec, Partition};
 
 use super::colocated::ColocatedNodes;
@@ -38,7 +38,7 @@ pub(super) struct Route {
     /// The sibling's position among the colocated nodes.
     pub(super) position: usize,
     /// The revision of the bucket's entry that the sibling must have.
-    pub(super) revision: (u32, u64),
+    pub(super) revision: BucketRevision,
 }
 
 impl Routes {
@@ -89,11 +89,12 @@ impl Routes {
         })
     }
 
-    /// The revision of a bucket's entry. It is the lowest for a bucket that was never created.
-    pub(super) fn revision(&self, bucket: &str) -> (u32, u64) {
+    /// The revision of a bucket's entry.
+    pub(super) fn revision(&self, bucket: &str) -> BucketRevision {
         self.buckets
             .get(bucket)
-            .map_or((0, 0), |route| route.revision)
+            .map(|route| route.revision)
+            .unwrap_or_default()
     }
 }
 

@@ -22,11 +22,13 @@ use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response
 
 use super::active::ActiveNode;
 use super::colocated::ColocatedNodes;
-use crate::run::backend::LocalNode;
 
 /// How long after a request's deadline the frontend still waits for the sibling, whose own timeout
 /// response says which replicas were missing.
 const RESPONSE_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// How often a waiting request checks that its sibling is still responsive.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The backend of a node's frontends.
 #[derive(Debug)]
@@ -67,19 +69,21 @@ impl RoutingBackend {
             return Response::Rejected(Rejection::Overloaded);
         }
         match &sibling {
-            Some(sibling) => self.hand_over(&sibling.node, origin, header, request).await,
+            Some(sibling) => self.hand_over(sibling, origin, header, request).await,
             None => self.own.node.submit(header, request, Some(origin)).await,
         }
     }
 
-    /// Executes a request on a sibling, or on this node if the sibling stops and the request had no effect.
+    /// Executes a request on a sibling. If that fails and the request certainly had no effect,
+    /// executes it on this node.
     async fn hand_over(
         &self,
-        sibling: &LocalNode,
+        sibling: &ActiveNode,
         origin: RequestSource,
         mut header: Header,
         request: Request,
     ) -> Response {
+        let _in_flight = self.own.count_hand_over();
         if header.timeout_ms == 0 {
             header.timeout_ms = self.own.routes().default_timeout.as_millis() as u32;
         }
@@ -89,26 +93,44 @@ impl RoutingBackend {
             frontend_time: Duration::ZERO,
             ..origin
         };
-        let submitted = sibling.try_submit(header.clone(), request.clone(), Some(remote));
-        let waited =
-            tokio::time::timeout_at((deadline + RESPONSE_TIME_MAX).into(), submitted).await;
-        let unknown = |timed_out| QuorumTimeout::no_response(timed_out, request.is_write());
-        let response = match waited {
-            Ok(Some(
-                stopping @ Response::Rejected(Rejection::Draining | Rejection::NodeRemoved),
-            )) => stopping,
-            Ok(Some(response)) => return response,
-            // The sibling has failed, possibly after it sent the write to replicas.
-            Ok(None) if request.is_write() => return Response::QuorumTimeout(unknown(false)),
-            Ok(None) => Response::QuorumTimeout(unknown(false)),
-            Err(_) => return Response::QuorumTimeout(unknown(true)),
+        let response = tokio::select! {
+            biased;
+            response = sibling.node.try_submit(header.clone(), request.clone(), Some(remote)) => {
+                response
+            }
+            () = wait_until_lost(sibling, deadline + RESPONSE_TIME_MAX) => None,
+        };
+        let may_retry = match &response {
+            Some(Response::Rejected(Rejection::Draining | Rejection::NodeRemoved)) => true,
+            Some(_) => false,
+            None => !request.is_write(),
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         header.timeout_ms = remaining.as_millis() as u32;
-        if header.timeout_ms == 0 {
-            return response;
+        if may_retry && header.timeout_ms > 0 {
+            return self.own.node.submit(header, request, Some(origin)).await;
         }
-        self.own.node.submit(header, request, Some(origin)).await
+        let unknown = QuorumTimeout::no_response(header.timeout_ms == 0, request.is_write());
+        response.unwrap_or(Response::QuorumTimeout(unknown))
+    }
+}
+
+/// Completes at the deadline, or earlier if the sibling hangs. Requests that wait for it hold
+/// permits of the frontend, which those for healthy nodes need.
+async fn wait_until_lost(sibling: &ActiveNode, deadline: Instant) {
+    // One check is not enough: after a pause of the whole process, every node looks unresponsive.
+    let mut failed_checks = 0;
+    while failed_checks < 2 {
+        let check_at = Instant::now() + CHECK_INTERVAL;
+        tokio::time::sleep_until(check_at.min(deadline).into()).await;
+        if deadline <= check_at {
+            return;
+        }
+        failed_checks = if sibling.is_responsive() {
+            0
+        } else {
+            failed_checks + 1
+        };
     }
 }
 

@@ -14,8 +14,9 @@ use crate::config::MachineAddresses;
 use crate::observe::metrics::FrontendStats;
 use crate::run::frontends::{Frontends, Listeners};
 
-/// The connections that may wait for one frontend. The acceptor gives further ones to other nodes.
-const INBOX_CONNECTIONS_MAX: usize = 1024;
+/// The connections that may wait for one frontend. They hold file descriptors outside its
+/// connection limit, so further ones stay in the kernel's backlog.
+const INBOX_CONNECTIONS_MAX: usize = 16;
 
 /// A node closes its connections once it has not been ready for this long while a sibling is. The
 /// delay keeps a short stall from disconnecting clients.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use super::{ActiveNode, RoutingBackend};
 use crate::config::NodeConfig;
-use crate::run::event::Event;
+use crate::run::event::{Event, InjectedFault};
 use crate::run::nodes::NodeGroup;
 use crate::setup::init::init_with_nodes;
 
@@ -85,7 +85,13 @@ impl Cluster {
     /// Blocks a node's thread until a value is sent. Dropping the sender makes it panic.
     fn stall(&self, position: usize) -> mpsc::Sender<()> {
         let (resume, resumed) = mpsc::channel();
-        self.node(position).node.events.push(Event::Stall(resumed));
+        let (report, stalled) = mpsc::channel();
+        let fault = InjectedFault(Box::new(move || {
+            report.send(()).unwrap();
+            resumed.recv().expect("injected panic");
+        }));
+        self.node(position).node.events.push(Event::Run(fault));
+        stalled.recv_timeout(BOUND).unwrap();
         resume
     }
 
@@ -286,7 +292,7 @@ fn a_hung_sibling_is_bypassed_and_fails_the_probes() {
         await_status(cluster.http(), "/readyz", 200);
         await_status(cluster.node_http(0), "/healthz", 200);
         let hung = await_status(cluster.http(), "/healthz", 503);
-        assert!(hung.contains("node-2: thread has hung"), "{hung}");
+        assert!(hung.contains("node-2: event loop has hung"), "{hung}");
         resume.send(()).unwrap();
         await_status(cluster.http(), "/healthz", 200);
     });
@@ -296,7 +302,6 @@ fn a_hung_sibling_is_bypassed_and_fails_the_probes() {
 fn while_stalled(cluster: &Cluster, position: usize, test: impl FnOnce(&ActiveNode)) {
     let node = cluster.node(position);
     let resume = cluster.stall(position);
-    assert!(wait_until(BOUND, || !node.is_responsive()));
     node.record_heartbeat(Instant::now() + 2 * BOUND);
     test(&node);
     resume.send(()).unwrap();
@@ -313,6 +318,33 @@ fn a_request_to_a_silent_sibling_ends_at_its_deadline() {
         };
         assert!(wait_until(BOUND, is_timeout));
     });
+}
+
+#[test]
+fn a_read_returns_to_its_own_node_if_the_sibling_hangs_or_drains() {
+    let cluster = Cluster::start();
+    let backend = cluster.backend(0);
+    let key = cluster.key_of("b", 0, 1);
+    let requests = || cluster.metric(0, "quorate_requests_total");
+    let before = requests();
+    let resume = cluster.stall(1);
+    cluster.node(1).record_heartbeat(Instant::now());
+    call(&backend, Flow::default(), &key, 30_000);
+    assert_eq!(requests(), before + 1);
+    resume.send(()).unwrap();
+
+    // The request is queued behind the panic, so the sibling rejects it when it restarts.
+    let key = cluster.key_of("b", 0, 2);
+    let panic = cluster.stall(2);
+    cluster.node(2).record_heartbeat(Instant::now() + BOUND);
+    std::thread::scope(|scope| {
+        let read = scope.spawn(|| call(&backend, Flow::default(), &key, 30_000));
+        wait_until(BOUND, || {
+            cluster.node(0).has_hand_overs() || read.is_finished()
+        });
+        drop(panic);
+    });
+    assert_eq!(requests(), before + 2);
 }
 
 #[test]
@@ -365,13 +397,13 @@ fn an_unready_node_hands_over_nothing_and_gives_up_its_connections() {
     assert!(is_spread);
 
     let key = cluster.key_of("b", 0, 1);
+    let lost = open(0);
     cluster.fail_disk(0);
     let requests = || cluster.metric(0, "quorate_requests_total");
     let before = requests();
     call(&cluster.backend(0), Flow::default(), &key, 1_000);
     assert_eq!(requests(), before + 1);
 
-    let lost = open(0);
     assert!(wait_until(BOUND, || open(0) == 0));
     let count = clients.len();
     clients.retain_mut(|client| client.try_call(&["PING"]).is_ok());

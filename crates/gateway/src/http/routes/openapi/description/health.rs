@@ -3,13 +3,11 @@
 use super::{PATH, problems};
 
 /// Liveness check
-///
-/// At a machine address, the check fails if the thread of any node has hung for ten seconds.
 #[utoipa::path(
     get,
     path = "/healthz",
     security(),
-    responses((status = 200, description = "The process is alive.", body = String), problems::Probe),
+    responses((status = 200, description = "The process is alive. At a machine address, no node hangs.", body = String), problems::Probe),
 )]
 pub(super) fn get_health() {}
 
