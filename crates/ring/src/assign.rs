@@ -182,7 +182,7 @@ impl Region {
 
 /// Returns a pseudo-random hash of the two inputs (the finaliser of SplitMix64, Steele, Lea and
 /// Flood 2014). It only breaks ties, so it need not be cryptographic.
-fn tie_breaker(partition: usize, id: u64) -> u64 {
+pub(crate) fn tie_breaker(partition: usize, id: u64) -> u64 {
     let mut x = id ^ (partition as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     for _ in 0..2 {
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

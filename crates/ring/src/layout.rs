@@ -88,6 +88,9 @@ impl Layout {
     /// where the zones would no longer be interleaved. Lists that grow beyond the default `n` may
     /// need a few more moves, because they are first balanced at their old length.
     ///
+    /// These rules treat a machine as one node. Within a machine, replicas move only to balance its
+    /// nodes, and never to align them with the nodes of other machines.
+    ///
     /// # Errors
     ///
     /// A [`LayoutError`] if a node is invalid, or [`LayoutError::Version`] if there is no next

@@ -45,7 +45,7 @@
 //!
 //! Nodes may share a machine, but the replicas of a partition never do. Replicas are therefore
 //! first assigned to machines, and each machine then divides its partitions among its nodes
-//! (`machines`).
+//! (`machines`), so that a node shares them with about one node of each other machine (`divide`).
 //!
 //! Three modules each answer one question, for one region at a time. They treat each machine as a
 //! single node:
@@ -67,6 +67,7 @@ mod arrange;
 mod assign;
 mod balance;
 mod diff;
+mod divide;
 mod error;
 mod flow;
 mod ids;

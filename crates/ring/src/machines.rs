@@ -3,13 +3,14 @@
 //!
 //! Two replicas of a partition must never share a machine. Replicas are therefore first assigned to
 //! machines, each of which counts as one node with the total weight of its nodes. Then each
-//! machine's partitions are divided among its nodes.
+//! machine's partitions are divided among its nodes (`divide`).
 //!
 //! A machine that loses partitions takes them evenly from its nodes. Otherwise partitions would
 //! also move between these nodes, and a nearly full disk has no room for that.
 
 use crate::assign::Region;
 use crate::balance::Member;
+use crate::divide::divide;
 use crate::ids::NodeId;
 use crate::spec::NodeSpec;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +85,7 @@ pub(crate) fn assign(
         counts: vec![vec![0; replica_count]; machine.len()],
     };
     let shared_machines = machines.iter().enumerate().filter(|(_, m)| m.len() > 1);
-    for (machine_index, machine) in shared_machines.clone() {
+    for (machine_index, machine) in shared_machines {
         balance_released_partitions(
             &region,
             &mut by_machine,
@@ -93,60 +94,7 @@ pub(crate) fn assign(
             |partition| previous_holder(machine, partition),
         );
     }
-
-    let mut lists: Vec<Vec<u16>> = by_machine
-        .iter()
-        .map(|list| list.iter().map(|&machine| machines[machine][0]).collect())
-        .collect();
-    // Divide each machine's partitions among its nodes. Balance each preference list position
-    // separately, because the first node of a list gets most requests.
-    for (machine_index, machine) in shared_machines {
-        let partitions_at = |position: usize| {
-            (0..partitions)
-                .filter(|&p| by_machine[p][position] == machine_index)
-                .collect::<Vec<_>>()
-        };
-        let mut tally = empty_tally(machine);
-        for position in 0..replica_count {
-            for partition in partitions_at(position) {
-                if let Some(node) = previous_holder(machine, partition) {
-                    tally.counts[node][position] += 1;
-                }
-            }
-        }
-        for (position, held) in (0..replica_count).map(partitions_at).enumerate() {
-            // Assign the machine's new partitions up front, so that rounding does not favour the
-            // same nodes at every list position.
-            let initial = held
-                .iter()
-                .map(|&p| {
-                    vec![
-                        previous_holder(machine, p)
-                            .or_else(|| tally.assign_to_least_loaded(position)),
-                    ]
-                })
-                .collect();
-            let members = machine
-                .iter()
-                .map(|&node| Member {
-                    id: spec(node).id.0,
-                    weight: spec(node).weight.into(),
-                    zone: 0,
-                })
-                .collect();
-            let by_node = Region {
-                partitions: held.len(),
-                replica_count: 1,
-                members,
-                previous: initial,
-            }
-            .assign();
-            for (partition, list) in held.into_iter().zip(by_node) {
-                lists[partition][position] = machine[list[0]];
-            }
-        }
-    }
-    lists
+    divide(nodes, machines, &by_machine, previous_holder)
 }
 
 /// Maps a list of nodes to the indexes of their machines. An entry is `None` if the node has left
@@ -171,13 +119,6 @@ impl ReplicaRankCounts {
         let counts = &self.counts[node];
         [counts[position], counts.iter().sum()]
             .map(|count| ((count + more) << 48) / self.weights[node])
-    }
-
-    /// Gives a replica to the node that then has the lowest load.
-    fn assign_to_least_loaded(&mut self, position: usize) -> Option<usize> {
-        let node = (0..self.weights.len()).min_by_key(|&node| self.load(node, position, 1))?;
-        self.counts[node][position] += 1;
-        Some(node)
     }
 }
 

@@ -47,7 +47,8 @@ fn assert_apart(layout: &Layout) {
 
 /// Checks that the nodes of each machine share its replicas, and also the first places in the
 /// lists, in proportion to their weights. The tolerance is that of nodes on different machines, for
-/// each place in the lists.
+/// each place in the lists. First places drift with changes, because no data moves for
+/// their sake.
 fn assert_shared(layout: &Layout) {
     let load = layout.load();
     let of_machine = |name: &str| {
@@ -70,7 +71,8 @@ fn assert_shared(layout: &Layout) {
             (f64::from(has) - fair).abs() <= fair / 20.0 + 2.0 * places
         };
         assert!(
-            is_fair(load.replicas, replicas, 3.0) && is_fair(load.firsts, firsts, 1.0),
+            is_fair(load.replicas, replicas, 3.0)
+                && (layout.version() > 1 || is_fair(load.firsts, firsts, 1.0)),
             "{} has {load:?} of {replicas} and {firsts}",
             node.name
         );

@@ -1,8 +1,10 @@
 //! Tests of the public interface: placement (checked by an independent flow computation),
-//! preference lists, alterations of keyspaces, and stored forms.
+//! alignment, preference lists, alterations of keyspaces, and stored forms.
 
+mod alignment;
 mod alterations;
 mod clusters;
+mod compatibility;
 mod forms;
 mod machines;
 mod oracle;
