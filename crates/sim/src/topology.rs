@@ -19,12 +19,15 @@ pub(crate) fn node_region(node: usize, regions: usize) -> &'static str {
     }
 }
 
-/// Draws the number of machines per region. In half of the seeds, every node has its own machine.
+/// Draws the number of machines per region. Unless the profile has large machines, every node has
+/// its own machine in half of the seeds.
 pub(crate) fn draw_machines(seed: u64, profile: &Profile, nodes: usize) -> usize {
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
     rng.set_stream(2);
     let machines_max = (nodes + profile.spares).div_ceil(profile.regions);
-    if rng.random_bool(0.5) {
+    if profile.large_machines {
+        usize::from(profile.copies) + rng.random_range(0..=1)
+    } else if rng.random_bool(0.5) {
         machines_max
     } else {
         rng.random_range(usize::from(profile.copies)..=machines_max)

@@ -72,6 +72,8 @@ pub struct Profile {
     pub nodes: (usize, usize),
     /// The number of nodes outside of the first layout that may join.
     pub spares: usize,
+    /// Whether all nodes share as few machines as there are replicas, or one more.
+    pub large_machines: bool,
     /// The number of partitions.
     pub partitions: u16,
     /// The minimum and maximum number of client operations per run.
@@ -111,6 +113,7 @@ impl Profile {
         copies: 3,
         nodes: (3, 5),
         spares: 0,
+        large_machines: false,
         partitions: 8,
         operations: (60, 300),
         focus: None,
@@ -209,6 +212,15 @@ impl Profile {
         name: "idle-peers",
         nodes: (7, 10),
         ..Profile::CHANGES.without_alterations()
+    };
+    /// Like [`Profile::CHANGES`], on three or four machines that grow to up to five nodes each.
+    pub const MACHINES: Profile = Profile {
+        name: "machines",
+        nodes: (3, 6),
+        spares: 7,
+        large_machines: true,
+        partitions: 16,
+        ..Profile::CHANGES
     };
     /// Like [`Profile::CHANGES`], but with a hundred nodes. A run takes a minute or two of real
     /// time.
@@ -336,7 +348,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 41] = [
+    pub const ALL: [Profile; 42] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -350,6 +362,7 @@ impl Profile {
         Profile::RESTARTS,
         Profile::UPDATES,
         Profile::IDLE_PEERS,
+        Profile::MACHINES,
         Profile::CROWD,
         Profile::REGIONS,
         Profile::RETIREMENTS,

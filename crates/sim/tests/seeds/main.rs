@@ -379,6 +379,15 @@ fn invariants_hold_with_idle_peers() {
     );
 }
 
+#[test]
+#[ignore = "slow"]
+fn invariants_hold_while_machines_grow() {
+    hold(
+        (0..10).map(|seed| (seed, Profile::MACHINES)),
+        &["join", "many at once", "LayoutRetired"],
+    );
+}
+
 /// From 10 to 100 nodes, the logarithm doubles.
 #[test]
 #[ignore = "slow"]
