@@ -55,30 +55,38 @@ def restoring_namespace():
             check(LIBC.setns(original.fileno(), CLONE_NEWNET))
 
 
-class Host:
-    """A new network namespace at one end of the link."""
+class Namespace:
+    """A new network namespace with only a loopback interface."""
 
-    def __init__(self, stack, address):
-        self.address = address
+    def __init__(self, stack):
         with restoring_namespace():
             check(LIBC.unshare(CLONE_NEWNET))
             self.namespace = stack.enter_context(open("/proc/thread-self/ns/net"))
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+
+    @contextmanager
+    def entered(self):
+        """Sockets, threads and processes that this thread creates meanwhile belong to it."""
+        with restoring_namespace():
+            check(LIBC.setns(self.namespace.fileno(), CLONE_NEWNET))
+            yield
+
+
+class Host(Namespace):
+    """A new network namespace at one end of the link."""
+
+    def __init__(self, stack, address):
+        super().__init__(stack)
+        self.address = address
+        with self.entered():
             self.device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
             stack.callback(os.close, self.device)
             fcntl.ioctl(self.device, TUNSETIFF, struct.pack("16sH22x", b"wan", IFF_TUN | IFF_NO_PI))
             for command in (
-                "link set lo up",
                 f"address add {address}/24 dev wan",
                 f"link set wan mtu {MTU} txqueuelen 10000 up",
             ):
                 subprocess.run(["ip", *command.split()], check=True)
-
-    @contextmanager
-    def entered(self):
-        """Sockets, threads and processes that this thread creates meanwhile belong to the host."""
-        with restoring_namespace():
-            check(LIBC.setns(self.namespace.fileno(), CLONE_NEWNET))
-            yield
 
 
 class Direction:
