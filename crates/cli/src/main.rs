@@ -112,6 +112,8 @@ enum Command {
     Bench(commands::bench::BenchArgs),
     Completions(commands::completions::CompletionsArgs),
     Man(commands::man::ManArgs),
+    #[command(hide = true)]
+    Bootstrap(commands::bootstrap::BootstrapArgs),
 }
 
 impl Command {
@@ -173,6 +175,7 @@ impl Command {
             Command::Bench(bench) => bench.run(format),
             Command::Completions(completions) => completions.run(Cli::command()),
             Command::Man(man) => man.run(format, Cli::command()),
+            Command::Bootstrap(bootstrap) => bootstrap.run(format),
         }
     }
 }

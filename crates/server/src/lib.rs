@@ -45,6 +45,7 @@ pub use config::{
     ValidatedConfig,
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, REDIS_PORT, RegionLatency};
+pub use host::machine::host_capacity;
 pub use host::start_marker::{StartMarker, StartOutcome};
 pub use observe::log_queue::LogQueue;
 pub use quorate_transport::check_reachable;

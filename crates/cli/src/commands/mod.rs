@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod bench;
+pub(crate) mod bootstrap;
 pub(crate) mod bucket;
 pub(crate) mod certificates;
 pub(crate) mod cluster;

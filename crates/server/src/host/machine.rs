@@ -37,6 +37,18 @@ impl HostResources {
             open_files: open_files::raise_to_maximum(),
         }
     }
+
+    fn capacity(&self) -> usize {
+        let gibibytes = usize::try_from(self.memory_bytes >> 30).unwrap_or(usize::MAX);
+        self.cores.min(gibibytes).max(1)
+    }
+}
+
+/// The number of nodes that this host should run: one per usable core, and at most one per GiB of
+/// memory. The cgroup limits of this process apply.
+#[must_use]
+pub fn host_capacity() -> usize {
+    HostResources::read().capacity()
 }
 
 /// Returns the size of the file system that holds `dir`, which need not exist yet, or `u64::MAX` if
@@ -210,6 +222,21 @@ mod tests {
         let container_mount = "31 25 0:27 /a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
         let own = ("memory/b/memory.limit_in_bytes", "200");
         assert_eq!(memory(groups, container_mount, &[own]), 200);
+    }
+
+    #[test]
+    fn capacity_is_one_node_per_core_and_gibibyte() {
+        let capacity = |cores, mebibytes: u64| {
+            let host = HostResources {
+                memory_bytes: mebibytes << 20,
+                cores,
+                open_files: 1024,
+            };
+            host.capacity()
+        };
+        assert_eq!(capacity(16, 65_536), 16);
+        assert_eq!(capacity(16, 8_000), 7);
+        assert_eq!(capacity(4, 512), 1);
     }
 
     fn node(id: u64, host: &str, machine: Option<&str>) -> NodeSpec {
