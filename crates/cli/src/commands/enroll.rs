@@ -83,10 +83,10 @@ impl EnrollArgs {
             };
         }
         let enrolled = quorate_server::enroll(&self.dir, &options).map_err(Failure::new)?;
-        match format {
-            Format::Json => output::json(&enrolled),
-            Format::Table => print_enrollment(&enrolled.name, &enrolled.config, &enrolled.node),
-        }?;
+        if format == Format::Json {
+            return output::json(&enrolled);
+        }
+        print_enrollment(&enrolled.name, &enrolled.config, &enrolled.node)?;
         if options.machine.is_none() {
             suggest_node_count(&self.dir, &enrolled.name);
         }
