@@ -1,8 +1,9 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # --add, --remove and --replace of scripts/bootstrap-cluster.
 
-# inherit_address TEMPLATE NODE ADDRESS: translates a listen address of the template for the new
-# node. Fails if the address belongs to an interface of the template's host.
+# inherit_address TEMPLATE NODE ADDRESS [PORT]: translates a listen address of the template for the
+# new node's machine. If that needs another port, it is PORT, or else has the same distance from the
+# node's own. Fails if the address belongs to an interface of the template's host.
 inherit_address() {
     local host=${3%:*} port=${3##*:}
     [[ $3 = *:* ]] || { echo "$3"; return 0; }
@@ -13,58 +14,79 @@ inherit_address() {
     fi
     # Other ports than the node's own stay the same, unless both nodes share a host.
     if [[ $port = "$(port_of "$1")" || $(host_of "$1") = "$(host_of "$2")" ]]; then
-        port=$((port + $(port_of "$2") - $(port_of "$1")))
+        port=${4:-$((port + $(port_of "$2") - $(port_of "$1")))}
     fi
     echo "$host:$port"
 }
 
+# template_value TEMPLATE KEY: prints a setting of the template's machine, or of its first node.
+template_value() {
+    { setting "machine_$2" "${config[$1]}"; setting "$2" "${config[$1]}"; } | sed -n 1p
+}
+
+# target_key NODE KEY: a machine with several nodes inherits addresses as a whole.
+target_key() {
+    [[ $2 != *_listen || $(count_siblings "$1") = 1 ]] || printf machine_
+    echo "$2"
+}
+
 # inherit_settings TEMPLATE NODE: copies the listeners and files, which `quorate enroll` omits.
 inherit_settings() {
-    local file=$dir/$2.toml heading='# Inherited by bootstrap-cluster' key value text
+    local file=$dir/${config[$2]} heading='# Inherited by bootstrap-cluster'
+    local name key value text tables port
     ! grep -q "^$heading" "$file" || return 0
-    text=$(sed '/^# Loopback only/d' "$file")$'\n\n'"$heading from ${config[$1]}."
-    for key in http_listen admin_listen redis_listen http_certificate http_key http_insecure \
+    text=$(sed '/^\[nodes\./,$d; /^# Loopback only/d' "$file")
+    text+=$'\n\n'"$heading from ${config[$1]}."
+    tables=$(sed -n '/^\[nodes\./,$p' "$file")
+    for name in http_listen admin_listen redis_listen http_certificate http_key http_insecure \
         backup_key; do
-        value=$(setting $key "${config[$1]}" | sed -n 1p)
+        value=$(template_value "$1" $name)
         [ -n "$value" ] || continue
+        key=$(target_key "$2" $name)
+        port=
+        # Next to a machine's HTTP port are those of nodes. `quorate enroll` has found a free one.
+        if [[ $name = http_listen && $(count_siblings "$1")/$(count_siblings "$2") != 1/1 ]]; then
+            port=$(setting "$key" "${config[$2]}")
+        fi
         if [[ $key != *_listen ]]; then
             value=${value/#"$1/"/$2/}
-        elif ! value=$(inherit_address "$1" "$2" "$value"); then
+        elif ! value=$(inherit_address "$1" "$2" "$value" "${port##*:}"); then
             # Without the default of `quorate enroll`, require_listeners sees that it is missing.
             text=$(sed "/^$key *=/d" <<<"$text")
             continue
         fi
-        [ $key = http_insecure ] || value=\"$value\"
+        [ "$key" = http_insecure ] || value=\"$value\"
         text=$(sed "/^$key *=/d" <<<"$text")$'\n'"$key = $value"
     done
-    printf '%s\n' "$text" >"$file.new"
+    printf '%s\n' "$text" ${tables:+'' "$tables"} >"$file.new"
     mv "$file.new" "$file"
 }
 
 # require_listeners TEMPLATE NODE: fails until the addresses that cannot be inherited are set.
 require_listeners() {
-    local key value missing=()
-    for key in http_listen admin_listen redis_listen; do
-        value=$(setting $key "${config[$1]}" | sed -n 1p)
-        inherit_address "$1" "$2" "$value" >/dev/null || [ -n "$(setting $key "$2.toml")" ] ||
-            missing+=("$key")
+    local name key missing=()
+    for name in http_listen admin_listen redis_listen; do
+        key=$(target_key "$2" $name)
+        inherit_address "$1" "$2" "$(template_value "$1" $name)" >/dev/null ||
+            [ -n "$(setting "$key" "${config[$2]}")" ] || missing+=("$key")
     done
     [ ${#missing[@]} = 0 ] || die "host-specific addresses in ${config[$1]}: ${missing[*]}." \
-        "Set them in $dir/$2.toml, and repeat the command."
+        "Set them in $dir/${config[$2]}, and repeat the command."
 }
 
-# find_new_node STATE TARGET [OLD_NODE]: prints the node in this state that an earlier run of the
-# command has created. TARGET is a host, a local node's name, or empty for a local replacement.
+# find_new_node STATE TARGET [OLD_NODE]: prints a node of the machine in this state that an earlier
+# run of the command has created. TARGET is a host, a local machine's name, or empty for a local
+# replacement.
 find_new_node() {
     local node
-    for node in "${all[@]}"; do
+    for node in "${leads[@]}"; do
         [ "${state[$node]}" = "$1" ] || continue
-        ! contains "$node" "${old_nodes[@]}" "${new_nodes[@]}" || continue
-        [[ $1 = member || ${config[$node]} = "$node.toml" ]] || continue
+        ! contains "${machine_of[$node]}" "${old_machines[@]}" "${new_machines[@]}" || continue
+        [[ $1 = member || ${config[$node]} != - ]] || continue
         if is_remote; then
             [ "$(host_of "$node")" = "$(host_in "$2")" ] || continue
         elif [ -n "$2" ]; then
-            [ "$node" = "$2" ] || continue
+            [ "${machine_of[$node]}" = "$2" ] || continue
         else
             [ "${region_of[$node]}/${zone[$node]}" = "${region_of[$3]}/${zone[$3]}" ] || continue
         fi
@@ -73,11 +95,17 @@ find_new_node() {
     done
 }
 
-# require_placement NODE REGION ZONE: an empty region or zone matches any.
+# require_placement NODE REGION ZONE: an empty region or zone matches any. Also checks the option
+# --nodes-per-machine.
 require_placement() {
+    local machine=${machine_of[$1]} count
     [[ ${2:-${region_of[$1]}} = "${region_of[$1]}" && ${3:-${zone[$1]}} = "${zone[$1]}" ]] ||
-        die "$1 already exists at ${address[$1]}, in ${region_of[$1]}, zone ${zone[$1]}." \
-            "To place it elsewhere, first run --remove $1."
+        die "$machine already exists at ${address[$1]}, in ${region_of[$1]}, zone ${zone[$1]}." \
+            "To place it elsewhere, first run --remove $machine."
+    count=$(count_siblings "$1" "${state[$1]}")
+    [ "${per_machine:-$count}" = "$count" ] ||
+        die "$machine already exists, with a node count of $count." \
+            "Omit --nodes-per-machine, or first run --remove $machine."
 }
 
 # Checks a new host, and records its login. A login that a member depends on cannot change.
@@ -88,7 +116,7 @@ add_host() {
     if [[ $1 = *@* && ${1%@*}@$host != "$login" ]]; then
         for node in "${all[@]}"; do
             [[ ${state[$node]} != member || $(host_of "$node") != "$host" ]] ||
-                die "$node already uses the login $login." "Omit the user name."
+                die "${machine_of[$node]} already uses the login $login." "Omit the user name."
         done
         login=${1%@*}@$host
     fi
@@ -96,36 +124,62 @@ add_host() {
     record "login-$host" "$login"
 }
 
-# start_new_node TEMPLATE TARGET REGION ZONE WEIGHT: enrolls and starts a node, as far as an
-# interrupted command has not done so. Appends it to `new_nodes`.
-start_new_node() {
-    local node args=(${3:+--region "$3"} ${4:+--zone "$4"} ${5:+--weight "$5"})
+# require_capacity HOST COUNT: fails if the host is too small for this many nodes.
+require_capacity() {
+    local capacity
+    [ "$2" != 1 ] || return 0
+    capacity=$(capacity_of "$(login_of "$(host_in "$1")")")
+    [ "$capacity" -ge "$2" ] ||
+        die "host too small: $1 has cores and memory for $capacity of $2 nodes." \
+            "Use a larger host, or set the node count with --nodes-per-machine."
+}
+
+# enroll TEMPLATE TARGET OPTION…: enrolls a machine, by default of the template's size.
+enroll() {
+    local count=${per_machine:-$(count_siblings "$1" member)} args=("${@:3}") name_option=--name
+    [ "$count" = 1 ] || args+=(--nodes "$count") name_option=--machine
+    if is_remote; then
+        [ -n "$per_machine" ] || require_capacity "$2" "$count"
+        args+=(--host "${2#*@}")
+    else
+        args+=(${2:+"$name_option" "$2"})
+    fi
+    "$quorate" enroll "$dir" "${args[@]}" -o json >/dev/null
+    refresh
+}
+
+# start_new_machine TEMPLATE TARGET REGION ZONE WEIGHT: enrolls and starts a machine, as far as an
+# interrupted command has not done so. Appends it to `new_machines`.
+start_new_machine() {
+    local node
     node=$(find_new_node enrolled "$2" "$1")
     if [ -z "$node" ]; then
-        if is_remote; then args+=(--host "${2#*@}"); else args+=(${2:+--name "$2"}); fi
-        node=$("$quorate" enroll "$dir" "${args[@]}" -o json |
-            sed -n 's/.*"name": *"\([^"]*\)".*/\1/p')
-        refresh
+        enroll "$1" "$2" ${3:+--region "$3"} ${4:+--zone "$4"} ${5:+--weight "$5"}
+        # It has the highest node ids.
+        node=${leads[-1]}
     fi
     require_placement "$node" "$3" "$4"
-    new_nodes+=("$node")
+    new_machines+=("${machine_of[$node]}")
     ! find_node "$node" || return 0
-    say "Starting $node at ${address[$node]}"
+    say "Starting ${machine_of[$node]} on $(host_of "$node")"
     inherit_settings "$1" "$node"
     require_listeners "$1" "$node"
     deploy_node "$node"
     start_node "$node"
 }
 
-# Succeeds when a node has left the cluster and delivered its hints.
+# Succeeds when all nodes of a machine have left the cluster and delivered their hints.
 probe_hints() {
-    refresh --endpoint "${address[$1]}"
-    case ${state[$1]} in
-    member) reason="$1 is still a member." ;;
-    draining) reason="$1 still has hints." ;;
-    *) return 0 ;;
-    esac
-    diagnose_cluster
+    local node endpoints=()
+    for node in ${nodes_of[$1]}; do endpoints+=(--endpoint "${address[$node]}"); done
+    refresh "${endpoints[@]}"
+    for node in ${nodes_of[$1]}; do
+        case ${state[$node]} in
+        member) reason="$node is still a member." ;;
+        draining) reason="$node still has hints." ;;
+        esac
+    done
+    [ -z "$reason" ] || diagnose_cluster
 }
 
 # This also succeeds for a revoked node. A member may not know yet that the change is done.
@@ -135,33 +189,41 @@ probe_revocation() {
         reason=${report:-The revocation has failed.}
 }
 
-# Stops a node that is not a member, and keeps it from being started again. Its data stays.
+# Stops a machine without members, and keeps it from being started again. Its data stays.
 retire() {
-    [ "${config[$1]}" != - ] || return 0
+    local node lead=${lead_of[$1]} keys=()
+    [ "${config[$lead]}" != - ] || return 0
     if [ -z "$dead" ]; then
         wait_for $settle_timeout_s "$1 has delivered its hints" \
             "To abandon its hints, stop $1 before you repeat the command." probe_hints "$1"
-    elif [ "${state[$1]}" = member ]; then
+    elif [ "${state[$lead]}" = member ]; then
         die "$1 is still a member." "See 'quorate status', and then repeat the command."
     fi
-    stop_node "$1"
-    wait_for 10 "$1 is revoked" "Repeat the command." probe_revocation "$1"
-    on "$1" rm -f "$1/node.key" || note "$1: delete $1/node.key from its host manually"
-    rm -f "$dir/$1/node.key"
+    stop_node "$lead"
+    for node in ${nodes_of[$1]}; do
+        wait_for 10 "$node is revoked" "Repeat the command." probe_revocation "$node"
+        keys+=("$node/node.key")
+    done
+    on "$lead" rm -f "${keys[@]}" || note "$1: delete ${keys[*]} from its host manually"
+    rm -f "${keys[@]/#/"$dir/"}"
     mv "$dir/$1.toml" "$dir/$1.toml.removed"
-    note "$1: removed; data directory retained"
+    note "$1: removed; data retained"
 }
 
-# Appends the removal of a member to `changes`.
+# Appends the removal of a machine's members to `changes`.
 plan_removal() {
-    if [ -n "$dead" ]; then
-        [ "${responds[$1]}" = no ] || die "$1 is still reachable." "Omit --dead."
-        changes+=(--dead "$1")
-    else
-        [ "${responds[$1]}" = yes ] || die "$1 is unreachable." \
-            "Start it, or add --dead if it is permanently lost."
-        changes+=(--leave "$1")
-    fi
+    local node
+    for node in $(siblings "${lead_of[$1]}" member); do
+        if [ -n "$dead" ]; then
+            [ "${responds[$node]}" = no ] || die "$node is still reachable." \
+                "Omit --dead, or stop $1."
+            changes+=(--dead "$node")
+        else
+            [ "${responds[$node]}" = yes ] || die "$node is unreachable." \
+                "Start it, or add --dead if $1 is permanently lost."
+            changes+=(--leave "$node")
+        fi
+    done
 }
 
 # Fails if the removals in `changes` need --accept-fewer-replicas, and the user has not passed it.
@@ -177,115 +239,126 @@ check_replica_count() {
 }
 
 check_arguments() {
-    local node count=0
-    case $action in add) count=1 ;; replace) count=${#old_nodes[@]} ;; esac
+    local name count=0
+    case $action in add) count=1 ;; replace) count=${#old_machines[@]} ;; esac
     if is_remote; then
-        [ ${#new_hosts[@]} = "$count" ] || wrong "--$action requires one host per new node"
+        [ ${#new_hosts[@]} = "$count" ] || wrong "--$action requires one host per new machine"
     elif [ "$action" = add ]; then
-        [[ ${new_hosts[*]} =~ ^node-[0-9]+$ ]] ||
-            wrong "--add requires a new name for a local cluster, such as node-$((${#all[@]} + 1))"
+        [[ ${new_hosts[*]} =~ ^(node|machine)-[0-9]+$ ]] ||
+            wrong "--add requires a new name for a local cluster, such as $(suggest_name)"
     elif [ ${#new_hosts[@]} != 0 ]; then
         wrong "--$action does not accept a host for a local cluster"
     fi
-    for node in "${old_nodes[@]}"; do
-        [[ ${config[$node]:-} = "$node.toml" || -e $dir/$node.toml.removed ]] ||
-            die "$node.toml not found in $dir." \
-                "Use 'quorate cluster leave' for machines and externally managed nodes."
+    for name in "${old_machines[@]}"; do
+        [[ -n ${nodes_of[$name]:-} || -z ${machine_of[$name]:-} ]] ||
+            die "$name is one of the nodes of ${machine_of[$name]}." \
+                "Name the machine, or use 'quorate cluster leave' for a single node."
+        [[ -n ${nodes_of[$name]:-} && (-e $dir/$name.toml || -e $dir/$name.toml.removed) ]] ||
+            die "$name.toml not found in $dir." \
+                "Use 'quorate cluster leave' for externally managed nodes."
     done
 }
 
 start_addition() {
-    local node target=${new_hosts[0]}
+    local node template='' target=${new_hosts[0]}
     node=$(find_new_node member "$target")
     if [ -n "$node" ]; then
         require_placement "$node" "$new_region" "$new_zone"
-        note "$node at ${address[$node]} is already a member"
+        note "${machine_of[$node]} on $(host_of "$node") is already a member"
         return 0
     fi
     ! is_remote || add_host "$target"
-    for node in "${all[@]}"; do
+    # The template is the first machine of the requested region, or else the first of all.
+    for node in "${leads[@]}"; do
         [[ ${state[$node]} = member && ${config[$node]} != - ]] || continue
-        start_new_node "$node" "$target" "$new_region" "$new_zone" ''
-        return 0
+        [ "${region_of[$node]}" != "$new_region" ] || { template=$node; break; }
+        template=${template:-$node}
     done
-    die "no member's configuration found in $dir." "Copy one there."
+    [ -n "$template" ] || die "no member's configuration found in $dir." "Copy one there."
+    start_new_machine "$template" "$target" "$new_region" "$new_zone" ''
 }
 
 start_replacements() {
-    local index old target existing pending=()
-    for index in "${!old_nodes[@]}"; do
-        old=${old_nodes[index]}
+    local index machine old target existing pending=()
+    for index in "${!old_machines[@]}"; do
+        machine=${old_machines[index]}
+        old=${lead_of[$machine]}
         target=${new_hosts[index]:-}
         existing=$(find_new_node member "$target" "$old")
         if [ "${state[$old]}" != member ]; then
             [[ -n $existing && ${zone[$existing]} = "${zone[$old]}" ]] ||
-                die "$old is not a member." "Use --remove and --add."
-            note "$old is already replaced"
+                die "$machine is not a member." "Use --remove and --add."
+            note "$machine is already replaced"
             continue
         fi
         if is_remote; then
-            [ -z "$existing" ] || die "$existing already runs on $target." "Use another host."
+            [ -z "$existing" ] ||
+                die "${machine_of[$existing]} already runs on $target." "Use another host."
             add_host "$target"
         fi
         pending+=("$index")
     done
     for index in "${pending[@]}"; do
-        old=${old_nodes[index]}
+        old=${lead_of[${old_machines[index]}]}
         # A dead node may only hang, and hold ports that its replacement needs.
         [ -z "$dead" ] || stop_node "$old"
-        start_new_node "$old" "${new_hosts[index]:-}" "${region_of[$old]}" "${zone[$old]}" \
+        start_new_machine "$old" "${new_hosts[index]:-}" "${region_of[$old]}" "${zone[$old]}" \
             "${weight[$old]}"
     done
 }
 
-# Succeeds when this machine and the members can reach a new node. A layout change would stall
-# without the members, but the replacement of dead nodes does not wait for them.
-probe_new_node() {
+# Succeeds when this host and the members can reach all nodes of a new machine. A layout change
+# would stall without the members, but the replacement of dead nodes does not wait for them.
+probe_new_machine() {
     # The members list a node that they have heard from, but that has not joined, in this note.
-    local overview pattern='"code":"node_not_joined","severity":"info","nodes":\[[^]]*"'$1'"'
+    local node overview pattern='"code":"node_not_joined","severity":"info","nodes":\[[^]]*"'
     refresh
-    if [ "${responds[$1]}" != yes ]; then
-        diagnose_silent_node "$1"
-    elif [[ -z $dead && ${state[$1]} != member ]]; then
-        if ! overview=$("$quorate" status "${client[@]}" -o json 2>&1); then
-            reason=${overview:-The status is unknown.}
-            give_up_after $fault_grace_s "See --status, and repeat the command."
-            return 0
-        fi
-        [[ ! $overview =~ $pattern ]] || return 0
-        reason="$1 responds to this machine, but the members have not heard from it."
-        give_up_after $fault_grace_s \
-            "Check that no firewall blocks UDP between ${address[$1]} and the members."
+    for node in ${nodes_of[$1]}; do
+        [ "${responds[$node]}" = yes ] || { diagnose_silent_node "$node"; return 0; }
+    done
+    [ -z "$dead" ] || return 0
+    if ! overview=$("$quorate" status "${client[@]}" -o json 2>&1); then
+        reason=${overview:-The status is unknown.}
+        give_up_after $fault_grace_s "See --status, and repeat the command."
+        return 0
     fi
+    for node in $(siblings "${lead_of[$1]}" enrolled); do
+        [[ ! $overview =~ $pattern$node\" ]] || continue
+        reason="$node responds to this machine, but the members have not heard from it."
+        give_up_after $fault_grace_s \
+            "Check that no firewall blocks UDP between ${address[$node]} and the members."
+        return 0
+    done
 }
 
-# Adds, removes or replaces nodes in one layout change, which leaves staged changes alone.
+# Adds, removes or replaces machines in one layout change, which leaves staged changes alone.
 change() {
-    local node new_nodes=() changes=()
+    local node machine new_machines=() changes=()
     lock_cluster
     require_created
     open_cluster
     check_arguments
     await_layout
     refresh
-    for node in "${old_nodes[@]}"; do
-        [ "${state[$node]}" != member ] || plan_removal "$node"
-    done
+    for machine in "${old_machines[@]}"; do plan_removal "$machine"; done
     case $action in
     add) start_addition ;;
     remove) check_replica_count ;;
     replace) start_replacements ;;
     esac
-    for node in "${old_nodes[@]}"; do [ -z "$dead" ] || stop_node "$node"; done
-    for node in "${new_nodes[@]}"; do
-        wait_for $ready_timeout_s "$node is reachable" "To discard it, use --remove $node." \
-            probe_new_node "$node"
-        changes+=(--join "$dir/$node/node.json")
+    for machine in "${old_machines[@]}"; do
+        [ -z "$dead" ] || stop_node "${lead_of[$machine]}"
+    done
+    for machine in "${new_machines[@]}"; do
+        wait_for $ready_timeout_s "$machine is reachable" "To discard it, use --remove $machine." \
+            probe_new_machine "$machine"
+        for node in ${nodes_of[$machine]}; do changes+=(--join "$dir/$node/node.json"); done
     done
     if [ ${#changes[@]} != 0 ]; then
         # The new nodes keep running after a failure, because the change may have been accepted.
-        apply "Repeat the command, or discard a new node with --remove." "${changes[@]}"
+        apply "Repeat the command, or discard a new machine with --remove." "${changes[@]}"
     fi
-    for node in "${old_nodes[@]}"; do retire "$node"; done
+    for machine in "${old_machines[@]}"; do retire "$machine"; done
+    for machine in "${new_machines[@]}"; do describe_machine "${lead_of[$machine]}"; done
     say "Completed in $SECONDS s"
 }

@@ -1,13 +1,16 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # The cluster directory and the membership, for scripts/bootstrap-cluster.
 #
+# A machine is a configuration file NAME.toml, and the process that runs its nodes. Functions take
+# any of its nodes to identify it. The binary may be that of 0.2.0, which lacks `quorate bootstrap`.
+#
 # DIR/bootstrap has one file per record:
 #   mode                     `local` or `ssh`; also shows that this script manages the cluster
 #   options                  the creation options
 #   binary, ssh, remote-dir  QUORATE_BINARY, QUORATE_SSH and REMOTE_DIR
 #   login-HOST               the ssh destination of a host
 #   unfounded, zones         the remaining steps of the creation
-#   rollout                  the nodes that an unfinished --restart has touched, in order
+#   rollout                  a node of each machine that an unfinished --restart has touched
 
 readonly records=$dir/bootstrap
 
@@ -79,6 +82,7 @@ open_cluster() {
 }
 
 # Updates client.toml, and loads `all`, the names of all nodes, and the other columns by name.
+# Also groups the nodes by machine.
 declare -A state responds address region_of zone weight config
 # shellcheck disable=SC2120
 refresh() {
@@ -90,7 +94,55 @@ refresh() {
         read -r "state[$node]" "responds[$node]" "address[$node]" "region_of[$node]" \
             "zone[$node]" "weight[$node]" "config[$node]" <<<"$columns"
     done < <(tail -n +2 <<<"$table")
+    group_nodes
 }
+
+# Loads `machines`, their names in order, `machine_of` by node, and `nodes_of` by machine. `leads`
+# has one node of each machine, which is a member if possible, and `lead_of` has it by machine.
+declare -A machine_of nodes_of lead_of
+group_nodes() {
+    local node machine file
+    machines=() leads=() machine_of=() nodes_of=() lead_of=()
+    for file in "$dir"/*.toml.removed; do
+        [ -e "$file" ] || continue
+        machine=$(basename "$file" .toml.removed)
+        while read -r node; do
+            machine_of[$node]=$machine
+        done < <(sed -n 's/^\[nodes\.\(.*\)\].*/\1/p' "$file")
+    done
+    for node in "${all[@]}"; do
+        machine=${config[$node]%.toml}
+        [ "$machine" != - ] || machine=${machine_of[$node]:-$node}
+        machine_of[$node]=$machine
+        if [ -z "${nodes_of[$machine]:-}" ]; then
+            machines+=("$machine")
+            lead_of[$machine]=$node
+        elif [[ ${state[$node]} = member && ${state[${lead_of[$machine]}]} != member ]]; then
+            lead_of[$machine]=$node
+        fi
+        nodes_of[$machine]+="$node "
+    done
+    for machine in "${machines[@]}"; do leads+=("${lead_of[$machine]}"); done
+}
+
+# siblings NODE [STATE]: prints the nodes of this node's machine, or those of them in this state.
+siblings() {
+    local node
+    for node in ${nodes_of[${machine_of[$1]}]}; do
+        [ "${state[$node]}" != "${2:-${state[$node]}}" ] || echo "$node"
+    done
+}
+
+count_siblings() { siblings "$@" | wc -l; }
+
+# Prints an unused name for a new machine of a local cluster.
+suggest_name() {
+    local prefix=node number=$((${#all[@]} + 1))
+    [ ${#machines[@]} = ${#all[@]} ] || prefix=machine number=$((${#machines[@]} + 1))
+    echo "$prefix-$number"
+}
+
+is_0_2_0() { ! "$quorate" bootstrap --help &>/dev/null; }
 
 host_of() { tr -d '[]' <<<"${address[$1]%:*}"; }
 port_of() { echo "${address[$1]##*:}"; }

@@ -43,7 +43,7 @@ bundle_certificate() {
         local_time=$(issue_time <"$dir/$2") || die "invalid certificate: $dir/$2"
         host_time=$(issue_time <<<"$installed") || host_time=0
         if [ "$local_time" -le "$host_time" ]; then
-            note "$1: keeping the host's $2, because the local one is not newer"
+            note "${machine_of[$1]}: keeping the host's $2, because the local one is not newer"
             return 0
         fi
     fi
@@ -122,17 +122,18 @@ deploy_locally() {
     return $code
 }
 
-# Validates the node's files on its host, and installs them. Does not touch its process or data.
+# Validates the files of the node's machine on its host, and installs them. Does not touch its
+# process or data.
 deploy_node() {
-    local login bundled installed program=./quorate
-    local failure=("invalid configuration or binary for $1; see the error above."
-        "$1 was not changed. Correct ${config[$1]} or QUORATE_BINARY, and repeat the command.")
+    local login bundled installed program=./quorate machine=${machine_of[$1]}
+    local failure=("invalid configuration or binary for $machine; see the error above."
+        "$machine was not changed. Correct $machine.toml or QUORATE_BINARY, and try again.")
     if ! is_remote; then
         deploy_locally "$1" || die "${failure[@]}"
         return 0
     fi
     login=$(login_of "$(host_of "$1")")
-    note "$1: copying to $login"
+    note "$machine: copying to $login"
     reach "$login"
     make_bundle "$1"
     tar -C "$bundle" -cf - . | on "$1" sh -c "$unpack"
@@ -162,20 +163,28 @@ renewal_hint() {
 # is safe to stop a node. It reads the files, because `quorate status` cannot connect if all nodes
 # have expired together.
 replace_expired_certificates() {
-    local node pid path installed renewed=()
+    local node pid path paths installed is_renewed renewed=()
     has openssl || return 0
-    for node in "${all[@]}"; do
-        [[ ${state[$node]} = member && ${config[$node]} = "$node.toml" ]] || continue
-        path=$(setting certificate "$node.toml" | sed -n 1p)
-        is_deployable "$path" && installed=$(on "$node" cat "$path" 2>/dev/null) || continue
-        expires_within 600 <<<"$installed" && find_node "$node" || continue
-        if ! expires_within 0 <"$dir/$path" &&
-            [ "$(issue_time <"$dir/$path")" -gt "$(issue_time <<<"$installed")" ]; then
-            deploy_node "$node"
-            renewed+=("$node")
-        elif expires_within 0 <<<"$installed"; then
-            die "the certificate of $node has expired." "$(renewal_hint "$(dirname "$path")")"
-        fi
+    for node in "${leads[@]}"; do
+        [[ ${state[$node]} = member && ${config[$node]} != - ]] || continue
+        mapfile -t paths < <(setting certificate "${config[$node]}")
+        is_renewed=
+        for path in "${paths[@]}"; do
+            is_deployable "$path" || continue
+            # Try an unreachable host only once.
+            installed=$(on "$node" cat "$path" 2>/dev/null) || { [ $? != 255 ] || break; continue; }
+            expires_within 600 <<<"$installed" && find_node "$node" || continue
+            if ! expires_within 0 <"$dir/$path" &&
+                [ "$(issue_time <"$dir/$path")" -gt "$(issue_time <<<"$installed")" ]; then
+                is_renewed=1
+            elif expires_within 0 <<<"$installed"; then
+                die "the certificate of $(dirname "$path") has expired." \
+                    "$(renewal_hint "$(dirname "$path")")"
+            fi
+        done
+        [ -n "$is_renewed" ] || continue
+        deploy_node "$node"
+        renewed+=("${machine_of[$node]}")
     done
     [ ${#renewed[@]} != 0 ] || return 0
     wait_for $ready_timeout_s "the renewed certificates are loaded" '' \

@@ -62,10 +62,27 @@ reach() {
 # Prints the pattern for a socket with this local port in /proc/net/udp.
 udp_port_pattern() { printf '^ *[0-9]*: [0-9A-F]*:%04X ' "$1"; }
 
-# require_free_port LOGIN PORT
-require_free_port() {
-    ! over_ssh "$1" grep -qs "$(udp_port_pattern "$2")" /proc/net/udp{,6} ||
-        die "port $2 is in use on $1." "Choose other ports with --base-port."
+# require_free_ports LOGIN FIRST COUNT
+require_free_ports() {
+    local port sockets
+    sockets=$(over_ssh "$1" grep -hs : /proc/net/udp{,6}) || true
+    for ((port = $2; port < $2 + $3; port++)); do
+        ! grep -q "$(udp_port_pattern $port)" <<<"$sockets" ||
+            die "port $port is in use on $1." "Choose other ports with --base-port."
+    done
+}
+
+# Runs the binary on standard input, without replacing one that is installed.
+# shellcheck disable=SC2016
+readonly measure='
+    trap "rm -f .measure" EXIT
+    cat >.measure && chmod 700 .measure && ./.measure bootstrap capacity'
+
+# Prints how many nodes the host of this login can run.
+capacity_of() {
+    in_remote_dir "$1" sh -c "$measure" <"$quorate" ||
+        die "failed to get the cores and memory of $1; see the error above." \
+            "Correct QUORATE_BINARY, or set the node count with --nodes-per-machine."
 }
 
 # Runs on a node's host. Prints the ids of the servers that use this configuration file, whoever
@@ -80,17 +97,20 @@ readonly find_pids='
         [ ! "$path" -ef "$1" ] || printf "%s " "${process#/proc/}"
     done'
 
-# Sets `pid`, if a node runs. Fails with 255 if its host cannot be reached, as ssh does.
+# Sets `pid`, if a node's process runs. Fails with 255 if its host cannot be reached, as ssh does.
 find_node() {
     local code=0
     [ "${config[$1]}" != - ] || return 1
     pid=$(on "$1" sh -c "$find_pids" find-pids "${config[$1]}" </dev/null) || code=$?
-    [ $code != 255 ] || { note "$1: host $(host_of "$1") is unavailable"; return 255; }
+    if [ $code = 255 ]; then
+        note "${machine_of[$1]}: host $(host_of "$1") is unavailable"
+        return 255
+    fi
     pid=${pid% }
     [ -n "$pid" ]
 }
 
-# Starts the node in a new session, so that it continues after this script has ended.
+# Starts the node's machine in a new session, so that it continues after this script has ended.
 # shellcheck disable=SC2016
 readonly start='setsid "$2" server --config "$1" >>"${1%.toml}.log" 2>&1 </dev/null &'
 start_node() {
@@ -116,5 +136,5 @@ readonly end='
             waited=$((waited + 1))
         done
     done'
-stop_process() { note "$1: stopping pid $2" && on "$1" sh -c "$end" end "$2"; }
+stop_process() { note "${machine_of[$1]}: stopping pid $2" && on "$1" sh -c "$end" end "$2"; }
 stop_node() { ! find_node "$1" || stop_process "$1" "$pid"; }

@@ -29,28 +29,30 @@ restart_node() {
     if find_node "$1"; then
         stop_process "$1" "$pid"
     elif [ $? = 255 ]; then
-        die "failed to stop $1." "Repeat the command."
+        die "failed to stop ${machine_of[$1]}." "Repeat the command."
     fi
     start_node "$1"
-    wait_for $ready_timeout_s "$1 is ready" "$rollback_hint" probe_ready "$1"
+    wait_for $ready_timeout_s "${machine_of[$1]} is ready" "$rollback_hint" probe_ready "$1"
     responds[$1]=yes
     restarted+=("${config[$1]}")
 }
 
 needs_restart() { [ "${state[$1]}" = member ] && ! contains "${config[$1]}" "${restarted[@]}"; }
 
-# Whether a layout change is removing this node, or has removed it since the last `refresh`. The
-# pattern relies on the field order of `NodeProgress`.
+# Whether a layout change is removing all nodes of this node's machine, or has removed them since
+# the last `refresh`. The pattern relies on the field order of `NodeProgress`.
 is_departing() {
-    local progress
+    local progress names
+    names=$(siblings "$1" | paste -sd '|')
     progress=$("$quorate" cluster progress "${client[@]}" -o json 2>/dev/null) || return 1
-    ! grep -qE "\"name\":\"$1\",\"machine\":\"[^\"]*\",\"role\":\"(normal|joining)\"" <<<"$progress"
+    ! grep -qE "\"name\":\"($names)\",\"machine\":\"[^\"]*\",\"role\":\"(normal|joining)\"" \
+        <<<"$progress"
 }
 
 other_members_are_ready() {
     local node
     for node in "${all[@]}"; do
-        [[ $node != "$1" && ${state[$node]} = member ]] || continue
+        [[ ${machine_of[$node]} != "${machine_of[$1]}" && ${state[$node]} = member ]] || continue
         "$quorate" ready "${client[@]}" --endpoint "${address[$node]}" --timeout 3s &>/dev/null ||
             return 1
     done
@@ -73,11 +75,25 @@ recover_rollout() {
     fi
 }
 
+# 0.2.0 rejects the machine addresses. Checks all files first, so that no rollback ends half-way.
+require_compatible_files() {
+    local node files=()
+    is_0_2_0 || return 0
+    for node in "${leads[@]}"; do
+        [[ ${state[$node]} = member && ${config[$node]} != - ]] || continue
+        ! grep -qE '^\s*machine_\w+_listen' "$dir/${config[$node]}" || files+=("${config[$node]}")
+    done
+    [ ${#files[@]} = 0 ] ||
+        die "0.2.0 does not support the machine addresses in ${files[*]}; nothing was changed." \
+            "Move clients to the nodes' addresses, and delete the machine_*_listen keys."
+}
+
 restart() {
-    local node pid restarted=()
+    local node machine pid restarted=()
     lock_cluster
     require_created
     open_cluster
+    require_compatible_files
     replace_expired_certificates
     [ ! -e "$records/rollout" ] || recover_rollout
     if [ ${#restarted[@]} = 0 ]; then
@@ -85,14 +101,16 @@ restart() {
     else
         await_safe_restart $settle_timeout_s "$rollback_hint"
     fi
-    for node in "${all[@]}"; do
+    for node in "${leads[@]}"; do
         [ "${state[$node]}" != member ] || find_node "$node" ||
-            die "no process found for $node; rolling restart aborted." "See --status."
+            die "no process found for ${machine_of[$node]}; rolling restart aborted." \
+                "See --status."
     done
-    for node in "${all[@]}"; do
+    for machine in "${machines[@]}"; do
+        node=${lead_of[$machine]}
         needs_restart "$node" || continue
         if is_departing "$node"; then
-            note "$node: skipped, because it is leaving. Finish that with --remove $node."
+            note "$machine: skipped, because it is leaving. Finish that with --remove $machine."
             continue
         fi
         restart_node "$node"

@@ -1,22 +1,44 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # Creation, start, --status and --stop of scripts/bootstrap-cluster.
 
+# Sets `per_machine` for a new cluster, by the smallest of the hosts with these logins.
+size_machines() {
+    local login capacities=() names
+    for login; do
+        capacities+=("$(capacity_of "$login")")
+        note "$login: its cores and memory allow a node count of ${capacities[-1]}"
+    done
+    IFS=, read -ra names <<<"${regions:-local}"
+    per_machine=$("$quorate" bootstrap size "${capacities[@]}" --regions ${#names[@]} \
+        ${partitions:+--partitions "$partitions"})
+    note "nodes per machine: $per_machine; to override this, use --nodes-per-machine"
+}
+
 make_cluster() {
-    local count=${nodes:-3} args=() login names=()
+    local count args=() login logins=() index shared_ports=0
     require_own_records
     [ -z "$regions" ] || args+=(--regions "$regions")
     [ -z "$partitions" ] || args+=(--partitions "$partitions")
     if is_remote; then
         for login in "${new_hosts[@]}"; do
-            names+=("${login#*@}")
-            reach "$(tr -d '[]' <<<"$login")"
-            require_free_port "$(tr -d '[]' <<<"$login")" $((${base_port:-7400} + ${#names[@]}))
+            logins+=("$(tr -d '[]' <<<"$login")")
+            reach "${logins[-1]}"
         done
-        args+=(--host "$(IFS=,; echo "${names[*]}")" --nodes "${#names[@]}")
+        [ -n "$per_machine" ] || size_machines "${logins[@]}"
+        for index in "${!logins[@]}"; do
+            require_free_ports "${logins[index]}" \
+                $((${base_port:-7400} + index * per_machine + 1)) "$per_machine"
+        done
+        count=$((${#logins[@]} * per_machine))
+        args+=(--host "$(IFS=,; echo "${new_hosts[*]#*@}")")
     else
-        base_port=${base_port:-$(free_base_port "$count")}
-        args+=(--nodes "$count")
+        per_machine=${per_machine:-1}
+        count=${nodes:-$((3 * per_machine))}
+        # The machines' own ports count down from the base port.
+        [ "$per_machine" = 1 ] || shared_ports=$((count / per_machine))
+        base_port=${base_port:-$(($(free_base_port $((count + shared_ports))) + shared_ports))}
     fi
+    args+=(--nodes "$count" --nodes-per-machine "$per_machine")
     [ -z "$base_port" ] || args+=(--base-port "$base_port")
 
     say "Creating a cluster in $dir"
@@ -45,31 +67,34 @@ make_cluster() {
     }
 }
 
-# Starts the stopped members, and appends them to `started`. Lists the others in `failed`.
+# Starts the stopped machines that have members, and appends them to `started`. Lists the others in
+# `failed`.
 start_members() {
-    local node
+    local node machine
     failed=()
-    for node in "${all[@]}"; do
-        [[ ${state[$node]} = member && " ${started[*]} " != *" $node "* ]] || continue
+    for machine in "${machines[@]}"; do
+        node=${lead_of[$machine]}
+        [ "${state[$node]}" = member ] && ! contains "$machine" "${started[@]}" || continue
         if [ "${responds[$node]}" = yes ] || find_node "$node"; then
             continue
         elif [ $? = 255 ] || [ "${config[$node]}" = - ]; then
-            failed+=("$node")
+            failed+=("$machine")
         else
             deploy_node "$node"
             start_node "$node"
-            started+=("$node")
+            started+=("$machine")
         fi
     done
 }
 
-# Succeeds when a member is ready. Starts the members that were still shutting down when this
-# command began. Any member that has exited ends the wait, because all of them must become ready.
+# Succeeds when a member's machine is ready. Starts the machines that were still shutting down when
+# this command began. Any machine that has exited ends the wait, because all must become ready.
 probe_member() {
-    local node count=${#started[@]}
+    local node machine count=${#started[@]}
     probe_ready "$1"
     [ -n "$reason" ] || return 0
-    for node in "${started[@]}"; do
+    for machine in "${started[@]}"; do
+        node=${lead_of[$machine]}
         [[ ${state[$node]} = member && ${responds[$node]} != yes ]] && is_stopped "$node" ||
             continue
         remedy=
@@ -94,14 +119,14 @@ found_cluster() {
         on "$first" test -e "$first/FOUNDED" || die "failed to create the cluster."
 }
 
-# `quorate init` puts each node into a zone of its own, so --zones takes a layout change.
+# `quorate init` puts each machine into a zone of its own, so --zones takes a layout change.
 assign_zones() {
     local node names wanted is_staged=
     local -A assigned=()
     IFS=, read -ra names <<<"$(recorded zones)"
     await_layout
     refresh
-    for node in "${all[@]}"; do
+    for node in "${leads[@]}"; do
         wanted=${names[${assigned[${region_of[$node]}]:-0} % ${#names[@]}]}
         assigned[${region_of[$node]}]=$((${assigned[${region_of[$node]}]:-0} + 1))
         [ "${zone[$node]}" != "$wanted" ] || continue
@@ -113,8 +138,8 @@ assign_zones() {
 }
 
 up() {
-    local node started=() failed=() count=0 add_argument=HOST
-    local hint="If a node is permanently lost, use --replace NODE --dead."
+    local node machine started=() failed=() count=0 add_argument=HOST
+    local hint="If a machine is permanently lost, use --replace MACHINE --dead."
     if cluster_exists; then
         [[ -z $creation_options || $creation_options = "$(recorded options)" ]] ||
             die "$dir already contains a cluster, created with:$(recorded options)" \
@@ -138,21 +163,24 @@ up() {
         count=${#started[@]}
         # A node that is slow to start may be the only one that knows that layout.
         wait_for $ready_timeout_s "the started nodes respond" '' probe_responses "${started[@]}"
-        for node in "${started[@]}"; do [ "${state[$node]}" = member ] || stop_node "$node"; done
+        for machine in "${started[@]}"; do
+            node=${lead_of[$machine]}
+            [ "${state[$node]}" = member ] || stop_node "$node"
+        done
         start_members
     done
     is_created || hint="Repeat the command, or run --stop and create a cluster in new directories."
     [ ${#failed[@]} = 0 ] ||
         die "failed to start ${failed[*]}: host unavailable, or configuration not found in $dir." \
             "$hint"
-    for node in "${all[@]}"; do
+    for node in "${leads[@]}"; do
         [ "${state[$node]}" = member ] || continue
-        wait_for $ready_timeout_s "$node is ready" '' probe_member "$node"
+        wait_for $ready_timeout_s "${machine_of[$node]} is ready" '' probe_member "$node"
     done
     [ ! -e "$records/zones" ] || assign_zones
-    list_nodes
+    list_machines
     say "Cluster ready in $SECONDS s"
-    is_remote || add_argument=node-$((${#all[@]} + 1))
+    is_remote || add_argument=$(suggest_name)
     cat <<END
 
   export QUORATE_CONFIG=$(printf %q "$dir/client.toml")
@@ -162,33 +190,51 @@ up() {
   quorate put greetings hello 'good morning'
   quorate get greetings hello
 
-Add a node: $(this_command --add "$add_argument")
-Stop all:   $(this_command --stop)
+Add a machine: $(this_command --add "$add_argument")
+Stop all:      $(this_command --stop)
 
 The nodes do not survive a reboot. To run them with systemd, see
 docs/operating/bootstrap-cluster.md.
 END
 }
 
-list_nodes() {
-    local node pid process
-    for node in "${all[@]}"; do
-        if find_node "$node"; then
-            process="pid $pid"
-        elif [ $? = 255 ]; then
-            process="host unavailable"
-        elif [ "${responds[$node]}" = yes ]; then
-            process="running (externally managed)"
-        else
-            process="not running"
-        fi
-        note "$node: ${state[$node]}, ${address[$node]}, $process" 2>&1
+# Prints the addresses for clients of a node's machine, as far as they are known.
+client_addresses() {
+    [[ ${config[$1]} != - && ${state[$1]} != removed ]] || return 0
+    "$quorate" bootstrap addresses "$dir/${config[$1]}" 2>/dev/null || true
+}
+
+# Prints the state, process and addresses of a node's machine.
+describe_machine() {
+    local other pid process count location addresses
+    if find_node "$1"; then
+        process="pid $pid"
+    elif [ $? = 255 ]; then
+        process="host unavailable"
+    elif [ "${responds[$1]}" = yes ]; then
+        process="running (externally managed)"
+    else
+        process="not running"
+    fi
+    count=$(count_siblings "$1" "${state[$1]}")
+    location=${address[$1]}
+    [ "$count" = 1 ] || location="$count nodes on $(host_of "$1")"
+    addresses=$(client_addresses "$1")
+    process+=${addresses:+, $addresses}
+    note "${machine_of[$1]}: ${state[$1]}, $location, $process" 2>&1
+    for other in $(siblings "$1"); do
+        [ "${state[$other]}" = "${state[$1]}" ] || note "  $other: ${state[$other]}" 2>&1
     done
+}
+
+list_machines() {
+    local node
+    for node in "${leads[@]}"; do describe_machine "$node"; done
 }
 
 status() {
     open_cluster
-    list_nodes
+    list_machines
     "$quorate" status "${client[@]}"
 }
 
@@ -197,11 +243,11 @@ stop() {
     local -A pids=()
     lock_cluster
     open_cluster
-    for node in "${all[@]}"; do
+    for node in "${leads[@]}"; do
         if find_node "$node"; then
             pids[$node]=$pid
         elif [[ $?/${state[$node]} = 255/member || ${responds[$node]} = yes ]]; then
-            unknown+=("$node")
+            unknown+=("${machine_of[$node]}")
         fi
     done
     for node in "${!pids[@]}"; do
@@ -209,9 +255,9 @@ stop() {
         ending+=($!)
     done
     for pid in "${ending[@]}"; do
-        wait "$pid" || die "failed to stop a node; see the error above."
+        wait "$pid" || die "failed to stop a machine; see the error above."
     done
-    say "Stopped ${#ending[@]} nodes (data retained)"
+    say "Stopped ${#ending[@]} machines (data retained)"
     [ ${#unknown[@]} = 0 ] || die "${unknown[*]} may still be running." \
-        "The host is unavailable, or the node is not managed by this script."
+        "The host is unavailable, or the machine is not managed by this script."
 }

@@ -68,12 +68,20 @@ is_stopped() {
     [ $code = 1 ]
 }
 
+# Prints the warning about a node that has failed, while its process runs other nodes.
+failure_of() {
+    [ "$(count_siblings "$1")" != 1 ] || return 0
+    "$quorate" status "${client[@]}" --check-restart 2>&1 | grep -F '[node_failed]' |
+        grep -wF "$1" || true
+}
+
 # Sets `reason` for a node that does not respond.
 diagnose_silent_node() {
-    local pid log=${config[$1]%.toml}.log
+    local pid log=${config[$1]%.toml}.log failure
     reason="$1 does not respond at ${address[$1]}."
     if is_stopped "$1"; then
-        reason="$1 has exited. The end of $log:"$'\n'$(on "$1" tail -n 20 "$log" 2>&1 || true)
+        reason="${machine_of[$1]} has exited. The end of $log:"$'\n'
+        reason+=$(on "$1" tail -n 20 "$log" 2>&1 || true)
         give_up_after 0 "Correct the cause, and repeat the command."
     elif ! find_node "$1" 2>/dev/null; then
         give_up_after $fault_grace_s "Check that its host is up, and that it is running."
@@ -81,6 +89,9 @@ diagnose_silent_node() {
         reason="$1 is running and listening, but does not respond at ${address[$1]}."
         give_up_after $silence_grace_s \
             "Check that no firewall blocks UDP port $(port_of "$1"), and see $log on its host."
+    elif failure=$(failure_of "$1") && [ -n "$failure" ]; then
+        reason=$failure
+        give_up_after $fault_grace_s "Repair or rebuild $1, and repeat the command."
     else
         reason="$1 is running, but has not opened its port yet. Its last log line:"$'\n'
         reason+=$(on "$1" tail -n 1 "$log" 2>&1 || true)
@@ -94,7 +105,7 @@ diagnose_stopped_members() {
     for node in "${all[@]}"; do
         [[ ${state[$node]} = member && ${responds[$node]} != yes ]] && is_stopped "$node" ||
             continue
-        give_up_after 0 "$node is not running. Start it with: $(this_command)"
+        give_up_after 0 "${machine_of[$node]} is not running. Start it with: $(this_command)"
         return 0
     done
 }
@@ -117,15 +128,17 @@ diagnose_cluster() {
     diagnose_warnings
 }
 
-# Succeeds when each of these nodes responds, has exited, or is not a member.
+# Succeeds when each of these machines has exited, or all its members respond.
 probe_responses() {
-    local node
+    local machine node
     refresh
-    for node; do
-        [[ ${state[$node]} = member && ${responds[$node]} != yes ]] || continue
-        ! is_stopped "$node" || continue
-        diagnose_silent_node "$node"
-        return 0
+    for machine; do
+        for node in $(siblings "${lead_of[$machine]}" member); do
+            [ "${responds[$node]}" != yes ] || continue
+            ! is_stopped "$node" || break
+            diagnose_silent_node "$node"
+            return 0
+        done
     done
 }
 
@@ -148,8 +161,18 @@ all_members_wait() {
     return $code
 }
 
-# Succeeds when a node is ready, or has left the cluster and so will never be.
+# Succeeds when all members of a node's machine are ready, like /readyz?all. It asks over QUIC,
+# because the machine's HTTP address may be reachable only from its own host.
 probe_ready() {
+    local node
+    for node in $(siblings "$1" member); do
+        probe_node_ready "$node"
+        [ -z "$reason" ] || return 0
+    done
+}
+
+# Succeeds when a node is ready, or has left the cluster and so will never be.
+probe_node_ready() {
     check_ready "$1"
     [ -n "$reason" ] || return 0
     refresh
