@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::{BackupStatus, CertificateValidity, LatencyStats, TrafficStats};
+use quorate_protocol::{
+    BackupStatus, CertificateValidity, HostCapacity, LatencyStats, TrafficStats,
+};
 use quorate_ring::NodeId;
 
 /// The state of the machine and the process. The driver sends it as
@@ -43,6 +45,8 @@ pub struct HostStats {
     pub traffic: TrafficStats,
     /// Recent disk, event loop and network measurements, for the status.
     pub latency: Option<LatencyStats>,
+    /// The resources of the host, for the status.
+    pub capacity: Option<HostCapacity>,
     /// The status of the node's scheduled backups.
     pub backup: Option<BackupStatus>,
     /// The nodes in the same process that have failed, by name, with the reason.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::bucket_group::BucketGroup;
+use crate::capacity::HostCapacity;
 use crate::certificate_times::CertificateValidity;
 use crate::health::Slowness;
 use crate::keyspaces::KeyspaceStatus;
@@ -265,6 +266,8 @@ pub struct NodeStatus {
     pub slowness: Option<Slowness>,
     /// Recent disk, event loop and network measurements. `None` just after startup, and from 0.2.
     pub latency: Option<LatencyStats>,
+    /// The resources of the node's host. `None` just after startup, in `quorate dev`, and from 0.2.
+    pub capacity: Option<HostCapacity>,
 }
 
 /// The keys of one bucket whose counter totals are near their size limit.

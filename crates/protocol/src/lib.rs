@@ -11,6 +11,7 @@ mod backoff;
 mod bounded;
 mod bucket;
 mod bucket_group;
+mod capacity;
 mod certificate_times;
 mod certificates;
 mod codec;
@@ -65,6 +66,7 @@ pub use bucket::{
     matches_bucket_pattern,
 };
 pub use bucket_group::{BucketGroup, BucketQuorums};
+pub use capacity::HostCapacity;
 pub use certificate_times::CertificateValidity;
 pub use certificates::{
     CERTIFICATE_BYTES_MAX, CertificateMessage, CertificateRequest, CertificateResponse,

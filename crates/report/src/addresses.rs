@@ -15,3 +15,9 @@ pub fn is_loopback(address: &str) -> bool {
     let host = host_of(address);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
+
+/// Whether two addresses name the same host. Aliases of a host are not detected.
+#[must_use]
+pub fn is_same_host(a: &str, b: &str) -> bool {
+    host_of(a) == host_of(b) || (is_loopback(a) && is_loopback(b))
+}

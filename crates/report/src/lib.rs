@@ -28,7 +28,7 @@ mod staged;
 mod stalls;
 mod warning;
 
-pub use addresses::{host_of, is_loopback};
+pub use addresses::{host_of, is_loopback, is_same_host};
 pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedKeyspaceChange};
 pub use availability::{Availability, Outage};
 pub use health::availability::down_nodes_hint;

@@ -120,6 +120,7 @@ impl Overview {
                 .chain(last_backup)
                 .chain(rejections)
                 .chain(offenders)
+                .chain(health::cores::unused_cores_note(status, layout))
                 .chain(health::expired::notes(status))
                 .chain(health::buckets::superseded_notes(status))
                 .chain(health::buckets::large_counter_notes(status))

@@ -158,6 +158,7 @@ impl Node {
             regions: self.region_links(),
             traffic: self.cx.host_stats.traffic.clone(),
             latency: self.cx.host_stats.latency.clone(),
+            capacity: self.cx.host_stats.capacity,
             backup: self.cx.host_stats.backup.clone(),
             largest_partition: self.largest_partition(),
             revoked_peers: self.cx.host_stats.revoked_peers.clone(),

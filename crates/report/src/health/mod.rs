@@ -4,6 +4,7 @@ pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod buckets;
 mod certificates;
+pub(crate) mod cores;
 pub(crate) mod expired;
 pub(crate) mod hosts;
 mod latency;

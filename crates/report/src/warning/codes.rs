@@ -102,6 +102,8 @@ warning_codes! {
     NodeNotJoined: Info,
     /// A node has left the cluster, but is still running.
     NodeRemoved: Info,
+    /// A busy machine could run at least twice as many nodes.
+    UnusedCores: Info,
 
     // Network and regions
     /// The queried node cannot reach a node that other nodes or the CLI reach.

@@ -1,12 +1,13 @@
 //! Checks that the files named in a configuration are usable and consistent with each other.
 
 use std::fmt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_causal::ContextKey;
 use quorate_gateway::ServerTls;
-use quorate_protocol::format_seconds;
+use quorate_protocol::{HostCapacity, format_seconds};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Credentials, Identity};
 
@@ -32,6 +33,22 @@ pub struct ValidatedConfig {
     /// The number of nodes that the layout places on this machine.
     pub(crate) nodes_on_machine: usize,
     pub(crate) sizes: ResourceSizes,
+}
+
+impl ValidatedConfig {
+    /// Returns the resources to report in the status, once the data directory exists. A development
+    /// cluster reports none, so that the status does not advise to grow it.
+    pub(crate) fn host_capacity(&self) -> Option<HostCapacity> {
+        if self.config.experiments.is_some() {
+            return None;
+        }
+        let data_dir = self.config.data_dir.metadata();
+        Some(HostCapacity {
+            cores: self.sizes.machine.cores as u32,
+            memory_bytes: self.sizes.machine.memory_bytes,
+            file_system: data_dir.ok().map(|metadata| metadata.dev()),
+        })
+    }
 }
 
 /// Returns the error for the file at `path`, which the setting `key` refers to.

@@ -51,7 +51,7 @@ const QUIC_CONNECTIONS_MIN: usize = 256;
 /// A node's resource sizes, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ResourceSizes {
-    machine: HostResources,
+    pub(super) machine: HostResources,
     nodes_on_machine: usize,
     /// The node's share of the memory.
     memory: usize,

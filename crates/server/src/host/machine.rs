@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_report::{host_of, is_loopback};
+use quorate_report::is_same_host;
 use quorate_ring::NodeSpec;
 use quorate_trust::replace_file;
 use tokio::sync::watch;
@@ -119,9 +119,7 @@ fn limit_files_in_mount(groups: &str, mount_line: &str) -> Option<Vec<PathBuf>> 
 /// layout says so, or if their addresses have the same host.
 fn count_nodes(own: &NodeSpec, nodes: &[NodeSpec]) -> usize {
     let is_colocated = |node: &&NodeSpec| {
-        node.machine_name() == own.machine_name()
-            || host_of(&node.quic) == host_of(&own.quic)
-            || (is_loopback(&node.quic) && is_loopback(&own.quic))
+        node.machine_name() == own.machine_name() || is_same_host(&node.quic, &own.quic)
     };
     let colocated = nodes.iter().filter(is_colocated).chain([own]);
     colocated.map(|node| node.id).collect::<BTreeSet<_>>().len()

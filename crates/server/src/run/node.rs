@@ -719,6 +719,7 @@ async fn serve(
         queued_bytes_max: 2 * (quic_settings.max_queued + quic_settings.connection_window),
         data_dir: config.data_dir.clone(),
         layout_file: config.layout.clone(),
+        capacity: checked.host_capacity(),
         marker,
         failed: Some(failed),
         certificates,

@@ -198,6 +198,7 @@ impl Driver {
                 ..self.metrics.recent_traffic()
             },
             latency: self.measure_latency(uptime),
+            capacity: self.config.capacity,
             backup,
             failed_colocated_nodes,
             revoked_peers: self.revoked_peers(),

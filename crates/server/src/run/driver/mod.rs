@@ -27,6 +27,7 @@ use quorate_node::{
 use quorate_notify::BacklogTable;
 use quorate_protocol::Message;
 use quorate_report::LocalChecks;
+use quorate_protocol::HostCapacity;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
 use quorate_transport::{Endpoint, Timers};
@@ -176,6 +177,8 @@ pub(crate) struct DriverConfig {
     pub(crate) access: CredentialCache,
     /// Records traces, if they are exported or logged.
     pub(crate) tracer: Option<Tracer>,
+    /// The resources of the host, for the status.
+    pub(crate) capacity: Option<HostCapacity>,
     /// The status of this node's scheduled backups.
     pub(crate) backups: BackupReport,
     /// Whether the node has Redis clients, at its own address or its machine's.

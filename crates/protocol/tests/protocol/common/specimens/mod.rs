@@ -138,6 +138,7 @@ fn node_status() -> NodeStatus {
         are_hints_full: true,
         cluster_settings: [(text("max_siblings"), text("64"))].into(),
         same_host_peers: None,
+        capacity: None,
         slowness: None,
         latency: None,
         superseded: Vec::new(),

@@ -170,6 +170,17 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
             })),
         ),
         (
+            "status-capacity",
+            ReplicaReply::Status(Box::new(NodeStatus {
+                capacity: Some(quorate_protocol::HostCapacity {
+                    cores: 16,
+                    memory_bytes: 64 << 30,
+                    file_system: Some(2049),
+                }),
+                ..node_status()
+            })),
+        ),
+        (
             "status-corrupt-files",
             ReplicaReply::Status(Box::new(NodeStatus {
                 corrupt_files: Some(vec!["000012.sst".to_owned()]),
