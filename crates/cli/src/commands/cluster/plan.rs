@@ -14,7 +14,7 @@ use quorate_ring::{Layout, LayoutError, MIN_PARTITIONS_PER_NODE, NodeId};
 use serde::Serialize;
 
 use super::cleanups::pending_cleanup_warnings;
-use super::disk_space::{check_joining_disks, check_member_disks};
+use super::disk_space::check_disks;
 use super::keyspace_plan::{
     KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
 };
@@ -163,8 +163,6 @@ pub(super) async fn build_plan(
     warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     warnings.extend(partition_count_warning(&effect.nodes, next.partitions()));
-    let disk_warnings = check_member_disks(&effect.nodes, &status);
-    warnings.extend(disk_warnings.iter().cloned());
     let last_regions = find_buckets_losing_last_region(client, &known, &next, &apply).await?;
     warnings.extend(last_regions.warnings);
     let transition = LayoutTransition {
@@ -200,8 +198,8 @@ pub(super) async fn build_plan(
                 .any(|warning| warning.nodes.contains(&node.name))
     });
     let joining_reports = query_joining(client, unchecked).await;
-    let joining_disk_warnings = check_joining_disks(&effect.nodes, &joining_reports);
-    warnings.extend(joining_disk_warnings.iter().cloned());
+    let disks = check_disks(&effect.nodes, &next, &status, &joining_reports);
+    warnings.extend(disks.members.iter().chain(&disks.joining).cloned());
     let reports = joining_reports.values().flatten().chain(&status.nodes);
     let hosts = HostMap::new(&next, reports);
     // A cluster on a single host is warned only when it grows, in case `--machine` was forgotten.
@@ -230,9 +228,9 @@ pub(super) async fn build_plan(
     warnings.extend(blockers.iter().cloned());
     let losses = count_partition_losses(&known, &apply);
     let forced = forced_change_warnings(&current, &apply, &status, losses);
-    let mut risks = replication_risks(checked, &disk_warnings);
+    let mut risks = replication_risks(checked, &disks.members);
     if !is_recovery {
-        risks.extend(joining_disk_warnings);
+        risks.extend(disks.joining);
     }
     let mut required_flag = String::new();
     if !forced.is_empty() {
