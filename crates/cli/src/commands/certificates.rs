@@ -16,7 +16,7 @@ use quorate_trust::{
 use serde::Serialize;
 
 use super::access::{self, GrantArgs};
-use super::cluster::all_nodes;
+use super::cluster::{all_nodes, nodes_named, remark_if_ambiguous};
 use super::generation;
 use crate::failure::Failure;
 use crate::options::{CaArgs, ClusterArgs, ValidityArgs};
@@ -64,7 +64,7 @@ impl CertificatesArgs {
 /// unreachable.
 #[derive(clap::Args)]
 struct RenewArgs {
-    /// Nodes to renew, regardless of expiry
+    /// Nodes or machines to renew, regardless of expiry
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
 
@@ -354,6 +354,10 @@ fn list_certificates(cluster: &ClusterArgs, format: Format) -> Result<(), Failur
     })
 }
 
+fn at_requires_one_node() -> Failure {
+    Failure::Usage("--at requires exactly one node".to_owned())
+}
+
 impl RenewArgs {
     fn run_offline(&self, dirs: &[PathBuf], format: Format) -> Result<(), Failure> {
         let ca = self.authority.dir(&self.cluster)?;
@@ -384,12 +388,32 @@ impl RenewArgs {
         }
     }
 
+    /// Returns the nodes that the arguments name, or all if there are none.
+    fn select_nodes(&self, mut nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, Failure> {
+        let mut selected = Vec::new();
+        for name in &self.nodes {
+            remark_if_ambiguous(&nodes, name);
+            let named = nodes_named(&nodes, name);
+            if named.is_empty() {
+                return Err(Failure::NotFound(format!(
+                    "node not found: {name}; run `quorate certificates` to list the nodes"
+                )));
+            }
+            selected.extend(named.iter().map(|node| node.id));
+        }
+        if self.at.is_some() && selected.len() > 1 {
+            return Err(at_requires_one_node());
+        }
+        nodes.retain(|node| self.nodes.is_empty() || selected.contains(&node.id));
+        Ok(nodes)
+    }
+
     fn run(self, format: Format) -> Result<(), Failure> {
         if let Some(dirs) = &self.offline {
             return self.run_offline(dirs, format);
         }
         if self.at.is_some() && self.nodes.len() > 1 {
-            return Err(Failure::Usage("--at requires exactly one node".to_owned()));
+            return Err(at_requires_one_node());
         }
         let authority = CertificateAuthority::load(&self.authority.dir(&self.cluster)?)
             .map_err(Failure::new)?;
@@ -399,17 +423,7 @@ impl RenewArgs {
             let certificates = CertificateClient::with_ca(&authority).map_err(Failure::new)?;
             let revocations = client.latest_revocations().await.map_err(Failure::new)?;
             certificates.revoke(&revocations);
-            let mut nodes = all_nodes(&client).await?;
-            if let Some(unknown) = self
-                .nodes
-                .iter()
-                .find(|name| !nodes.iter().any(|node| node.name == **name))
-            {
-                return Err(Failure::NotFound(format!(
-                    "node not found: {unknown}; run `quorate certificates` to list the nodes"
-                )));
-            }
-            nodes.retain(|node| self.nodes.is_empty() || self.nodes.contains(&node.name));
+            let mut nodes = self.select_nodes(all_nodes(&client).await?)?;
             if let Some(address) = &self.at {
                 for node in &mut nodes {
                     node.quic.clone_from(address);

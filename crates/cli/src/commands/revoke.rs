@@ -11,6 +11,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_trust::CertificateAuthority;
 use serde_json::json;
 
+use super::cluster::{MACHINE_PREFIX, remark_if_ambiguous};
 use super::{access, generation};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -27,7 +28,7 @@ use crate::runtime;
 /// node that is revoked earlier cannot deliver its remaining hints.
 #[derive(clap::Args)]
 pub(crate) struct RevokeArgs {
-    /// Credential or node name
+    /// Credential or node name, or machine:NAME for all nodes of a machine
     name: String,
 
     /// Type of NAME, if ambiguous. Also allows revoking a certificate that `quorate access list`
@@ -250,7 +251,8 @@ impl RevokeArgs {
         Ok(table.build_revocation_list(&self.name))
     }
 
-    /// Returns the ids of all current, former and enrolled nodes with this name.
+    /// Returns the ids of all current, former and enrolled nodes with this name. A machine requires
+    /// its prefix, because a revocation is permanent and a credential may have the same name.
     fn matching_node_ids(
         &self,
         known: &NodeLayoutStatus,
@@ -260,9 +262,18 @@ impl RevokeArgs {
         let enrolled = quorate_server::enrolled_nodes(file.parent().unwrap_or(Path::new("")));
         // Ignore errors, because the operator may lack permission to read the CA directory.
         let enrolled = enrolled.unwrap_or_default();
-        let past = known.history.iter().flat_map(|past| &past.nodes);
-        let members = known.live.all().flat_map(Layout::nodes).chain(past);
-        let recorded = members.chain(&enrolled).map(|node| (node.id, &node.name));
+        let past = known.history.iter().rev().flat_map(|past| &past.nodes);
+        let members = known.live.all().rev().flat_map(Layout::nodes).chain(past);
+        let mut specs: Vec<NodeSpec> = members.chain(&enrolled).cloned().collect();
+        // Keep the latest description of each node, which may have moved to another machine.
+        specs.sort_by_key(|node| node.id);
+        specs.dedup_by_key(|node| node.id);
+        if let Some(machine) = self.name.strip_prefix(MACHINE_PREFIX) {
+            let on_machine = specs.iter().filter(|node| node.machine_name() == machine);
+            return Ok(on_machine.map(|node| node.id).collect());
+        }
+        remark_if_ambiguous(&specs, &self.name);
+        let recorded = specs.iter().map(|node| (node.id, &node.name));
         let all = recorded.chain(running.iter().map(|node| (node.id, &node.name)));
         let named = all.filter(|(_, name)| **name == self.name);
         Ok(named.map(|(id, _)| id).collect())

@@ -11,7 +11,7 @@ use super::apply::AcceptedRisks;
 use super::losses::{
     count_partition_losses, find_buckets_losing_last_region, forced_change_warnings,
 };
-use super::machines::{current_nodes_named, live_nodes};
+use super::machines::{current_nodes_named, live_nodes, remark_if_ambiguous};
 use super::outage::apply_layout;
 use super::plan::next_layout;
 use super::refresh::update_cluster_dir;
@@ -65,6 +65,7 @@ impl DeclareDeadArgs {
             let mut dead: BTreeSet<NodeId> = BTreeSet::new();
             let all = live_nodes(&live);
             for name in &self.nodes {
+                remark_if_ambiguous(&all, name);
                 let nodes = current_nodes_named(&known, &all, name);
                 if nodes.is_empty() {
                     return Err(Failure::NotFound(format!(

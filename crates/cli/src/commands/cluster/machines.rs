@@ -7,7 +7,12 @@ use futures_util::{StreamExt, stream};
 use quorate_client::Client;
 use quorate_protocol::{LiveLayouts, NodeLayoutStatus, NodeStatus};
 use quorate_report::{MachineMap, StagedChange, Warning, WarningCode, group_in_order};
-use quorate_ring::NodeSpec;
+use quorate_ring::{Layout, NodeSpec};
+
+use crate::output;
+
+/// Marks a name as that of a machine. A machine that has grown from one node has that node's name.
+pub(crate) const MACHINE_PREFIX: &str = "machine:";
 
 /// The timeout for probing a joining node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,12 +27,39 @@ pub(super) fn live_nodes(live: &LiveLayouts) -> Vec<NodeSpec> {
     versions.iter().map(|node| node[0].clone()).collect()
 }
 
-/// Returns the node with this name or, if there is none, all nodes on the machine with this name.
-pub(super) fn nodes_named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> {
-    match nodes.iter().find(|node| node.name == name) {
-        Some(node) => vec![node],
-        None => nodes.iter().filter(|n| n.machine_name() == name).collect(),
+/// Returns the node with this name or, if there is none, all nodes on the machine with this name,
+/// which may have the [`MACHINE_PREFIX`].
+pub(crate) fn nodes_named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> {
+    if let Some(node) = nodes.iter().find(|node| node.name == name) {
+        return vec![node];
     }
+    let machine = name.strip_prefix(MACHINE_PREFIX).unwrap_or(name);
+    let on_machine = nodes.iter().filter(|node| node.machine_name() == machine);
+    on_machine.collect()
+}
+
+/// Tells the user if a name that selects only a node is also the name of a machine with others.
+pub(crate) fn remark_if_ambiguous(nodes: &[NodeSpec], name: &str) {
+    let is_node = nodes.iter().any(|node| node.name == name);
+    let has_other_nodes = nodes
+        .iter()
+        .any(|node| node.machine_name() == name && node.name != name);
+    if is_node && has_other_nodes {
+        output::remark(&format!(
+            "Note: {name} means only the node of that name. For all nodes of the machine, use \
+             {MACHINE_PREFIX}{name}."
+        ));
+    }
+}
+
+/// Removes the members from the nodes of a description file, unless no node would remain. The file
+/// of a grown machine describes both its old and its new nodes.
+pub(super) fn without_members(mut nodes: Vec<NodeSpec>, layout: &Layout) -> Vec<NodeSpec> {
+    let is_member = |node: &NodeSpec| layout.node(node.id).is_some_and(|it| it.name == node.name);
+    if !nodes.iter().all(is_member) {
+        nodes.retain(|node| !is_member(node));
+    }
+    nodes
 }
 
 /// Like [`nodes_named`], but never treats the name of a former node as a machine name. A machine

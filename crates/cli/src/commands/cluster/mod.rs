@@ -24,6 +24,7 @@ mod upgrade;
 
 pub(crate) use add::add;
 use clap::Subcommand;
+pub(crate) use machines::{MACHINE_PREFIX, nodes_named, remark_if_ambiguous};
 use quorate_client::Client;
 use quorate_ring::NodeSpec;
 pub(crate) use stage::stage_with_override;
@@ -36,6 +37,8 @@ use crate::output::Format;
 /// Stage one or more changes (join, leave, replace, weight, relocate, or `quorate keyspace alter`),
 /// review them (plan), then commit (apply) or discard them (revert). No data moves until the
 /// changes are applied. The cluster stays online while it rebalances.
+///
+/// If a node and a machine have the same name, NAME means the node, and machine:NAME the machine.
 #[derive(clap::Args)]
 pub(crate) struct ClusterAdminArgs {
     #[command(subcommand)]

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::machines::{
     current_nodes_named, describe_changes, live_nodes, nodes_named, probe_joining,
+    remark_if_ambiguous, without_members,
 };
 use super::staged::{StagedChanges, description_file, join_change, read_nodes};
 use crate::commands::generation;
@@ -25,7 +26,7 @@ const NEXT: &str = "To review the staged changes, run: quorate cluster plan";
 ///
 /// FILE is created by `quorate enroll`: NAME/node.json for a node, or NAME.json for a machine. NAME
 /// is enough if that file is next to client.toml. Start the nodes first, so that they can receive
-/// data as soon as the change is applied.
+/// data as soon as the change is applied. Nodes of a machine that are already members are skipped.
 #[derive(clap::Args)]
 pub(crate) struct JoinArgs {
     /// Nodes or machines to add, by name or description file
@@ -42,15 +43,20 @@ pub(crate) struct JoinArgs {
 
 impl JoinArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let mut nodes = Vec::new();
+        let mut descriptions = Vec::new();
         for file in &self.files {
-            nodes.extend(read_nodes(&description_file(file, &self.cluster)?)?);
-        }
-        for node in &mut nodes {
-            node.weight = self.weight.unwrap_or(node.weight);
+            descriptions.push(read_nodes(&description_file(file, &self.cluster)?)?);
         }
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
+            let known = client.layouts().await.map_err(Failure::new)?;
+            let mut nodes: Vec<NodeSpec> = descriptions
+                .into_iter()
+                .flat_map(|nodes| without_members(nodes, known.live.newest()))
+                .collect();
+            for node in &mut nodes {
+                node.weight = self.weight.unwrap_or(node.weight);
+            }
             check_can_join(&client, &nodes).await?;
             stage(
                 &client,
@@ -205,8 +211,11 @@ impl PlacementArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let nodes = find_members(&client, &self.node).await?;
+            let nodes = resolve_members(&client, &self.node).await?;
             let layout = client.layout();
+            if self.machine.is_some() {
+                remark_if_ambiguous(layout.nodes(), &self.node);
+            }
             let placed = layout.nodes().iter().filter(|other| match &self.machine {
                 Some(_) => nodes.iter().any(|node| node.id == other.id),
                 None => other.machine_name() == nodes[0].machine_name(),
@@ -282,6 +291,7 @@ async fn staged_names(client: &Client, mut names: Vec<String>) -> Result<Vec<Str
     let all = super::all_nodes(client).await?;
     let mut expanded = Vec::new();
     for name in names {
+        remark_if_ambiguous(&all, &name);
         let nodes: Vec<String> = nodes_named(&all, &name)
             .into_iter()
             .map(|node| node.name.clone())
@@ -346,6 +356,12 @@ pub(super) fn check_is_new(known: &NodeLayoutStatus, node: &NodeSpec) -> Result<
 
 /// Resolves a node or machine name to members of the newest layout. The result is never empty.
 async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Failure> {
+    remark_if_ambiguous(client.layout().nodes(), name);
+    resolve_members(client, name).await
+}
+
+/// Like [`find_members`], without the note about an ambiguous name.
+async fn resolve_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let newest = known.live.newest();
     let all = live_nodes(&known.live);

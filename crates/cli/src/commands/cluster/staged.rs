@@ -15,7 +15,7 @@ use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
 use super::keyspace_plan::describe_impossible_quorum;
-use super::machines::current_nodes_named;
+use super::machines::{MACHINE_PREFIX, current_nodes_named, remark_if_ambiguous, without_members};
 use super::outage::staging_failure;
 use super::plan::next_layout;
 use crate::commands::bucket::all_buckets;
@@ -56,6 +56,7 @@ impl DirectChangeArgs {
         let mut staged = StagedChanges::default();
         let leaving = self.leave.iter().map(|name| (name, false));
         for (name, dead) in leaving.chain(self.dead.iter().map(|name| (name, true))) {
+            remark_if_ambiguous(known.live.newest().nodes(), name);
             let nodes = current_nodes_named(known, known.live.newest().nodes(), name);
             if nodes.is_empty() {
                 return Err(Failure::NotFound(format!(
@@ -68,9 +69,8 @@ impl DirectChangeArgs {
             }
         }
         for path in &self.join {
-            staged
-                .changes
-                .extend(read_nodes(path)?.into_iter().map(join_change));
+            let nodes = without_members(read_nodes(path)?, known.live.newest());
+            staged.changes.extend(nodes.into_iter().map(join_change));
         }
         Ok((!staged.changes.is_empty()).then_some(staged))
     }
@@ -100,7 +100,10 @@ pub(super) fn description_file(node: &Path, cluster: &ClusterArgs) -> Result<Pat
         return Ok(node.to_owned());
     }
     let config = cluster.file()?;
-    let files = [format!("{name}/node.json"), format!("{name}.json")];
+    let files = match name.strip_prefix(MACHINE_PREFIX) {
+        Some(machine) => [format!("{machine}.json"), format!("{machine}/node.json")],
+        None => [format!("{name}/node.json"), format!("{name}.json")],
+    };
     let mut candidates = files.iter().map(|file| config.with_file_name(file));
     candidates.find(|file| file.is_file()).ok_or_else(|| {
         Failure::NotFound(format!(
