@@ -50,6 +50,7 @@ mod lifecycle;
 mod linearizable;
 mod locks;
 mod machine_changes;
+mod machine_growth;
 mod machines;
 mod membership;
 mod operations;

@@ -61,5 +61,6 @@ pub use setup::enroll::{
 };
 pub use setup::files::{InitError, NodeFiles};
 pub use setup::founding::find_founding_evidence;
+pub use setup::grow::{GrowOptions, GrowReport, GrownMachine, GrownNode, grow};
 pub use setup::init::{InitOptions, InitReport, init, init_with_nodes};
 pub use setup::members::Membership;

@@ -17,6 +17,7 @@ pub(crate) mod export;
 pub(crate) mod gateway;
 pub(crate) mod generation;
 pub(crate) mod get;
+pub(crate) mod grow;
 pub(crate) mod import;
 pub(crate) mod import_lines;
 pub(crate) mod import_redis;

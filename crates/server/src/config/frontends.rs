@@ -37,9 +37,9 @@ pub struct FrontendConfig {
     pub limits: Limits,
     /// The configured memory limit for request bodies, in bytes. `None` derives it from the
     /// machine's memory.
-    body_bytes_max: Option<usize>,
+    pub(super) body_bytes_max: Option<usize>,
     /// Like `body_bytes_max`, for buffered responses.
-    response_bytes_max: Option<usize>,
+    pub(super) response_bytes_max: Option<usize>,
 }
 
 impl FrontendConfig {

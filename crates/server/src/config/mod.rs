@@ -14,6 +14,7 @@
 
 mod backups;
 mod check;
+mod editor;
 mod error;
 mod frontends;
 mod key;
@@ -33,6 +34,7 @@ use quorate_ring::{Layout, NodeSpec};
 
 pub use backups::BackupConfig;
 pub use check::ValidatedConfig;
+pub(crate) use editor::{ConfigEditor, NodeAddresses};
 pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
@@ -40,6 +42,7 @@ pub use machine::MachineAddresses;
 pub(crate) use machine::read_machine_ports;
 pub use reserve::DiskReserve;
 pub(crate) use shared::read_shared_settings;
+pub use size::parse as parse_size;
 pub use table::{KEYS, NodeConfig};
 
 /// When a write is acknowledged.
@@ -129,7 +132,7 @@ impl NodeConfig {
         env: impl IntoIterator<Item = (String, String)>,
         overrides: BTreeMap<String, String>,
     ) -> Result<Vec<Self>, ConfigError> {
-        sources::load(path, env, overrides)
+        sources::load_text(path, &sources::read_file(path)?, env, overrides)
     }
 
     /// Reads all files that the configuration names, and checks that they are consistent:

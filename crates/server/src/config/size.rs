@@ -7,7 +7,11 @@ const UNITS: [&str; 11] = [
 ];
 
 /// Parses `8388608`, `8 MiB`, `1.5GiB`, `1 GB`. Rounds to whole bytes.
-pub(crate) fn parse(text: &str) -> Result<usize, String> {
+///
+/// # Errors
+///
+/// A description of the expected syntax.
+pub fn parse(text: &str) -> Result<usize, String> {
     let hint = "expected a byte count or a size such as \"1.5 GiB\" (units: KiB, MiB, GiB, TiB, \
          kB, MB, GB, TB)";
     let text = text.trim();

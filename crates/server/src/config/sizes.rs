@@ -16,6 +16,9 @@ const MIB: usize = 1 << 20;
 const UNCACHED_BYTES: usize = 384 * MIB;
 const BLOCK_CACHE_BYTES_MIN: usize = 16 * MIB;
 
+/// The smallest share of the memory for which the automatic sizes are designed.
+const AUTO_MEMORY_BYTES_MIN: usize = 512 * MIB;
+
 /// The minimum size of the write buffers. With smaller ones, the database would have too many
 /// files.
 const WRITE_BUFFER_BYTES_MIN: usize = 4 * MIB;
@@ -157,6 +160,37 @@ impl ResourceSizes {
             quic_buffers: (memory / 16).max(64 * MIB),
             quic_windows: memory / 32,
         }
+    }
+}
+
+impl NodeConfig {
+    /// Returns the bytes of memory that this node needs, and the keys that raise this figure.
+    pub(crate) fn required_memory(&self) -> (u64, Vec<&'static str>) {
+        let backlog = self.notify_backlog_bytes;
+        let sizes = [
+            ("block_cache_bytes", self.block_cache_bytes),
+            ("http_body_bytes_max", self.frontends.body_bytes_max),
+            ("http_response_bytes_max", self.frontends.response_bytes_max),
+            // The minimum share has room for a backlog of this size.
+            (
+                "notify_backlog_bytes",
+                (backlog > 128 * MIB).then_some(backlog),
+            ),
+        ];
+        let (keys, sizes): (Vec<&str>, Vec<usize>) = sizes
+            .into_iter()
+            .filter_map(|(key, size)| Some((key, size?)))
+            .unzip();
+        let explicit = sizes.into_iter().fold(0, usize::saturating_add);
+        let (bytes, keys) = match self.memory_bytes {
+            Some(budget) if budget >= explicit => (budget, vec!["memory_bytes"]),
+            Some(_) => (explicit, keys),
+            None => match explicit.saturating_add(UNCACHED_BYTES) {
+                ..=AUTO_MEMORY_BYTES_MIN => (AUTO_MEMORY_BYTES_MIN, Vec::new()),
+                bytes => (bytes, keys),
+            },
+        };
+        (bytes as u64, keys)
     }
 }
 

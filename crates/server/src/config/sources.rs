@@ -70,13 +70,15 @@ impl Setting {
     }
 }
 
-pub(super) fn load(
+/// Parses the configurations of all nodes in `text`, the contents of the file at `path`.
+pub(super) fn load_text(
     path: &Path,
+    text: &str,
     env: impl IntoIterator<Item = (String, String)>,
     overrides: BTreeMap<String, String>,
 ) -> Result<Vec<NodeConfig>, ConfigError> {
     let env: Vec<(String, String)> = env.into_iter().collect();
-    let mut nodes = from_file(path)?;
+    let mut nodes = from_text(path, text)?;
     for settings in &mut nodes {
         override_settings(settings, env.clone(), overrides.clone())?;
     }
@@ -206,13 +208,20 @@ fn nearest_key(name: &str) -> Option<&'static Key> {
 
 /// Reads each node's settings from a file. Settings outside `[nodes.NAME]` apply to all nodes.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+    from_text(path, &read_file(path)?)
+}
+
+pub(super) fn read_file(path: &Path) -> Result<String, ConfigError> {
+    std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         what: "configuration file",
         path: path.to_owned(),
         source,
         fix: "run `quorate init DIR` to generate one".into(),
-    })?;
-    let mut table: toml::Table = toml::from_str(&text).map_err(|error| ConfigError::Syntax {
+    })
+}
+
+fn from_text(path: &Path, text: &str) -> Result<Vec<Settings>, ConfigError> {
+    let mut table: toml::Table = toml::from_str(text).map_err(|error| ConfigError::Syntax {
         path: path.to_owned(),
         reason: error.to_string(),
     })?;

@@ -172,7 +172,7 @@ fn quic_port(node: &NodeSpec) -> Option<u16> {
 
 /// Returns a name that no node, machine or file uses: `wanted` if given, or else the first free
 /// `PREFIX-I`, counting from `first`.
-fn unused_name(
+pub(super) fn unused_name(
     dir: &Path,
     nodes: &[NodeSpec],
     wanted: Option<&str>,
@@ -338,7 +338,7 @@ pub fn enrolled_nodes(dir: &Path) -> Result<Vec<NodeSpec>, InitError> {
 }
 
 /// Reads all nodes from the CA's node registry, ordered by id.
-fn registered_nodes(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
+pub(super) fn registered_nodes(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
     let dir = ca.join(NODE_REGISTRY_DIR);
     let entries = fs::read_dir(&dir).map_err(|error| {
         InitError::Options(format!(

@@ -153,6 +153,24 @@ impl ClusterFiles {
         })
     }
 
+    /// Writes the directory with a node's key and its copies of the cluster's files.
+    pub(crate) fn write_node_dir(
+        &self,
+        dir: &Path,
+        node: &NodeSpec,
+        generation: u64,
+    ) -> Result<(), InitError> {
+        let own = dir.join(&node.name);
+        make_dir(&own)?;
+        write(&own.join("ca.pem"), self.authority.certificate_pem(), 0o644)?;
+        write_json(&own.join("layout.json"), &self.layout)?;
+        write_json(&own.join("node.json"), node)?;
+        write(&own.join("secret"), &self.secret, 0o600)?;
+        let identity = Identity::Node(node.id.0);
+        let valid = self.authority.lifetime();
+        write_identity(&own, &self.authority, &identity, generation, valid)
+    }
+
     /// Writes the configuration `config.toml`, and a directory for each of its nodes. One process
     /// runs all of these nodes, and serves HTTP for all of them at `machine_http`.
     pub(crate) fn write_nodes(
@@ -163,16 +181,8 @@ impl ClusterFiles {
         machine_http: Option<SocketAddr>,
         generation: u64,
     ) -> Result<(), InitError> {
-        let valid = self.authority.lifetime();
         for node in nodes {
-            let own = dir.join(&node.name);
-            make_dir(&own)?;
-            write(&own.join("ca.pem"), self.authority.certificate_pem(), 0o644)?;
-            write_json(&own.join("layout.json"), &self.layout)?;
-            write_json(&own.join("node.json"), node)?;
-            write(&own.join("secret"), &self.secret, 0o600)?;
-            let identity = Identity::Node(node.id.0);
-            write_identity(&own, &self.authority, &identity, generation, valid)?;
+            self.write_node_dir(dir, node, generation)?;
         }
         let text = render_node_toml(nodes, machine_http, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)

@@ -140,7 +140,7 @@ impl Membership {
 
     /// Adopts the newest layouts in `responses`. Responses from removed nodes are ignored, because
     /// after a forced change the dead nodes may have chosen their own layouts.
-    fn merge(&mut self, responses: &[NodeLayoutStatus]) {
+    pub(super) fn merge(&mut self, responses: &[NodeLayoutStatus]) {
         let versions = |known: &NodeLayoutStatus| {
             (known.live.newest().version(), known.live.current.version())
         };
@@ -268,7 +268,7 @@ impl Membership {
 }
 
 /// Replaces a file atomically and durably, copying the owner and mode from the file `like`.
-fn replace_file_like(path: &Path, text: &str, like: &Path) -> Result<(), InitError> {
+pub(super) fn replace_file_like(path: &Path, text: &str, like: &Path) -> Result<(), InitError> {
     let write = || -> std::io::Result<()> {
         let dir = path.parent().unwrap_or(Path::new("."));
         let like = fs::metadata(like)?;

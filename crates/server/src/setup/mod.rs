@@ -4,6 +4,7 @@ pub(crate) mod container;
 pub(crate) mod enroll;
 pub(crate) mod files;
 pub(crate) mod founding;
+pub(crate) mod grow;
 pub(crate) mod init;
 pub(crate) mod machine_port;
 pub(crate) mod members;

@@ -111,7 +111,18 @@ fn cluster_dir(config: &Path) -> Option<PathBuf> {
 /// Returns the name of the configuration file in `dir` for this node or its machine.
 fn config_file_name(dir: &Path, node: &NodeSpec) -> Option<String> {
     let names = [&*node.name, node.machine_name()].map(|name| format!("{name}.toml"));
-    names.into_iter().find(|name| dir.join(name).exists())
+    if let Some(name) = names.into_iter().find(|name| dir.join(name).exists()) {
+        return Some(name);
+    }
+    // `quorate grow` may have added the node to a file that is named after another node.
+    let heading = format!("[nodes.{}]", node.name);
+    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let file = entries.map(|entry| entry.path()).find(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "toml")
+            && std::fs::read_to_string(path).is_ok_and(|text| text.contains(&heading))
+    })?;
+    Some(file.file_name()?.to_string_lossy().into_owned())
 }
 
 /// Returns the latest layout version, and all nodes known to the directory or the cluster.

@@ -25,9 +25,9 @@ use quorate_node::{
     unsupported_feature_level,
 };
 use quorate_notify::BacklogTable;
+use quorate_protocol::HostCapacity;
 use quorate_protocol::Message;
 use quorate_report::LocalChecks;
-use quorate_protocol::HostCapacity;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
 use quorate_transport::{Endpoint, Timers};

@@ -1,0 +1,202 @@
+//! Adds nodes to an existing configuration file, and keeps its settings and comments.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use toml_edit::{DocumentMut, Item, RawString, Table, value};
+
+use super::key::Scope;
+use super::sources::{load_text, read_file};
+use super::{ConfigError, KEYS, NodeConfig};
+
+/// The keys that name the files in a node's directory.
+const FILE_KEYS: [(&str, &str); 6] = [
+    ("layout", "layout.json"),
+    ("node", "node.json"),
+    ("secret", "secret"),
+    ("ca", "ca.pem"),
+    ("certificate", "node.pem"),
+    ("key", "node.key"),
+];
+
+/// The addresses of a node that is added to a file.
+pub(crate) struct NodeAddresses {
+    pub(crate) quic_listen: SocketAddr,
+    pub(crate) http_listen: String,
+    pub(crate) advertise: Option<String>,
+}
+
+/// A configuration file in memory, with one `[nodes.NAME]` table per node.
+pub(crate) struct ConfigEditor {
+    path: PathBuf,
+    document: DocumentMut,
+}
+
+impl ConfigEditor {
+    /// Reads a valid file, and moves the settings of single nodes from the top level into the
+    /// nodes' tables, so that a new node does not inherit them.
+    pub(crate) fn open(path: &Path) -> Result<ConfigEditor, ConfigError> {
+        let syntax_error = |reason: String| ConfigError::Syntax {
+            path: path.to_owned(),
+            reason,
+        };
+        let text = read_file(path)?;
+        load_text(path, &text, [], BTreeMap::new())?;
+        let document = text.parse::<DocumentMut>();
+        let mut editor = ConfigEditor {
+            path: path.to_owned(),
+            document: document.map_err(|error| syntax_error(error.to_string()))?,
+        };
+        let is_single_node = !editor.document.contains_key("nodes");
+        if is_single_node {
+            editor.create_node_table();
+        }
+        let tables = editor.document["nodes"].as_table();
+        if !tables.is_some_and(|nodes| nodes.iter().all(|(_, node)| node.is_table())) {
+            let reason = "cannot edit inline tables; write one [nodes.NAME] table per node";
+            return Err(syntax_error(reason.to_owned()));
+        }
+        let keys: Vec<String> = editor
+            .document
+            .iter()
+            .map(|(key, _)| key.to_owned())
+            .filter(|key| is_unique(key) || (is_single_node && !is_inherited(key)))
+            .collect();
+        for key in keys {
+            editor.move_into_node_tables(&key);
+        }
+        Ok(editor)
+    }
+
+    /// Replaces the `name` key with an empty table, which takes over its comments.
+    fn create_node_table(&mut self) {
+        let (key, name) = self
+            .document
+            .remove_entry("name")
+            .expect("a valid file names its node");
+        let mut table = Table::new();
+        let above = key.leaf_decor().prefix().and_then(RawString::as_str);
+        let above = above.unwrap_or_default().trim_start();
+        table.decor_mut().set_prefix(format!("\n{above}"));
+        if let Some(beside) = name.as_value().and_then(|name| name.decor().suffix()) {
+            table.decor_mut().set_suffix(beside.clone());
+        }
+        let name = match name.as_integer() {
+            Some(number) => number.to_string(),
+            None => name.as_str().unwrap_or_default().to_owned(),
+        };
+        let mut nodes = Table::new();
+        nodes.set_implicit(true);
+        nodes.insert(&name, Item::Table(table));
+        self.document.insert("nodes", Item::Table(nodes));
+    }
+
+    fn move_into_node_tables(&mut self, key: &str) {
+        let Some((formatted, item)) = self.document.remove_entry(key) else {
+            return;
+        };
+        let tables = self.nodes().iter_mut();
+        for table in tables.filter_map(|(_, node)| node.as_table_mut()) {
+            if !table.contains_key(key) {
+                table.insert_formatted(&formatted, item.clone());
+            }
+        }
+    }
+
+    fn nodes(&mut self) -> &mut Table {
+        let nodes = self.document["nodes"].as_table_mut();
+        nodes.expect("checked when the file was opened")
+    }
+
+    fn node(&mut self, name: &str) -> &mut Table {
+        let node = self.nodes()[name].as_table_mut();
+        node.expect("checked when the file was opened")
+    }
+
+    /// Turns the node's address `key`, if it is set, into the machine's address of that kind.
+    pub(crate) fn share_address(&mut self, node: &str, key: &str) {
+        let Some((old, address)) = self.node(node).remove_entry(key) else {
+            return;
+        };
+        let new = toml_edit::Key::new(format!("machine_{key}"));
+        let new = new.with_leaf_decor(old.leaf_decor().clone());
+        self.document.insert_formatted(&new, address);
+    }
+
+    /// Sets the node's own HTTP address.
+    pub(crate) fn set_http_listen(&mut self, node: &str, address: &str) {
+        self.node(node)["http_listen"] = value(address);
+    }
+
+    /// Adds a node with the settings of the node `template`. Its files are in the directory `name`.
+    pub(crate) fn add_node(&mut self, name: &str, template: &str, addresses: &NodeAddresses) {
+        let source = self.node(template);
+        let data_dir = source["data_dir"].as_str().unwrap_or_default();
+        let mut table = Table::new();
+        table["data_dir"] = value(sibling_data_dir(data_dir, template, name));
+        table["quic_listen"] = value(addresses.quic_listen.to_string());
+        table["http_listen"] = value(&addresses.http_listen);
+        if let Some(advertise) = &addresses.advertise {
+            table["advertise"] = value(advertise);
+        }
+        for (key, file) in FILE_KEYS {
+            table[key] = value(format!("{name}/{file}"));
+        }
+        for (key, item) in source.iter().filter(|(key, _)| is_inherited(key)) {
+            table[key] = item.clone();
+        }
+        self.nodes().insert(name, Item::Table(table));
+    }
+
+    /// Parses the edited file as a server would, but without environment variables and flags.
+    pub(crate) fn configs(&self) -> Result<Vec<NodeConfig>, ConfigError> {
+        load_text(&self.path, &self.text(), [], BTreeMap::new())
+    }
+
+    pub(crate) fn text(&self) -> String {
+        self.document.to_string()
+    }
+}
+
+fn is_unique(name: &str) -> bool {
+    KEYS.iter()
+        .any(|key| key.name == name && key.scope == Scope::Unique)
+}
+
+/// Whether a new node takes this setting from an existing one. One CA node per machine is enough.
+fn is_inherited(name: &str) -> bool {
+    !is_unique(name) && name != "ca_dir" && FILE_KEYS.iter().all(|(key, _)| *key != name)
+}
+
+/// Returns a data directory for the node `name` beside `existing`, which belongs to `template`.
+fn sibling_data_dir(existing: &str, template: &str, name: &str) -> String {
+    let existing = existing.trim_end_matches('/');
+    let path = Path::new(existing);
+    let sibling = match path.parent() {
+        Some(parent) if parent.ends_with(template) && path.ends_with("data") => {
+            parent.with_file_name(name).join("data")
+        }
+        _ if path.ends_with(template) => path.with_file_name(name),
+        _ => return format!("{existing}-{name}"),
+    };
+    sibling.display().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_data_directories_are_beside_the_existing_one() {
+        for (existing, expected) in [
+            ("a/data", "b/data"),
+            ("/ssd/a/data/", "/ssd/b/data"),
+            ("/ssd/a", "/ssd/b"),
+            ("/ssd/quorate", "/ssd/quorate-b"),
+            ("/a/ssd/data", "/a/ssd/data-b"),
+        ] {
+            assert_eq!(sibling_data_dir(existing, "a", "b"), expected);
+        }
+    }
+}
