@@ -51,6 +51,7 @@ mod linearizable;
 mod locks;
 mod machine_changes;
 mod machine_growth;
+mod machine_monitoring;
 mod machines;
 mod membership;
 mod operations;

@@ -2,6 +2,7 @@
 
 pub(crate) mod log_queue;
 pub(crate) mod metrics;
+pub(crate) mod sibling_log;
 pub(crate) mod slow;
 pub(crate) mod telemetry;
 pub(crate) mod top;

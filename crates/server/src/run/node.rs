@@ -49,6 +49,7 @@ use crate::host::machine;
 use crate::host::open_files::{self, FileDescriptorLimits};
 use crate::host::start_marker::StartMarker;
 use crate::observe::metrics::{FrontendStats, Metrics};
+use crate::observe::sibling_log::SiblingLog;
 use crate::observe::telemetry;
 use crate::observe::top::Sampler;
 
@@ -552,6 +553,8 @@ async fn serve(
     let traffic = FrontendStats::default();
     let metrics = Arc::new(Metrics::new(own, &counters, &traffic));
     let (tracer, exporter) = telemetry::start(checked, &metrics);
+    let machine = colocated.machine_of(checked);
+    let sibling_log = SiblingLog::new(Arc::clone(&machine.log_history), own.id, &own.name);
     let redials = ReconnectPolicy::default();
     let (roster, roster_receiver) = watch::channel(Vec::new());
     let (layout_members, layout_members_receiver) = watch::channel(Vec::new());
@@ -601,6 +604,7 @@ async fn serve(
             own: local_info_updates.clone(),
             others: layout_members_receiver.clone(),
         },
+        sibling_log.clone(),
     );
     tasks.spawn(dialling);
     tasks.spawn(certificate_manager.run());
@@ -682,7 +686,6 @@ async fn serve(
     let send_request = async move |header, request| own_node.submit(header, request, None).await;
     tasks.spawn(access_reader.run(send_request));
     let (close_frontends, frontend_shutdown) = watch::channel(false);
-    let machine = colocated.machine_of(checked);
     let (inboxes, queues) = MachineQueues::new(config.machine, &traffic);
     let active = Arc::new(ActiveNode::new(backend, Arc::clone(&machine), inboxes));
     let routing = RoutingBackend::new(Arc::clone(&active), Arc::clone(colocated));
@@ -731,6 +734,7 @@ async fn serve(
         request_limits: RequestLimits::new(checked),
         access,
         tracer,
+        sibling_log,
         backups,
         serves_redis: config.frontends.redis_listen.is_some() || config.machine.redis.is_some(),
         registration: colocated.register(&config.name, active),

@@ -13,6 +13,7 @@ use quorate_transport::{CloseReason, Identity, Sender};
 
 use super::Driver;
 use super::warnings::PeerWarning;
+use crate::observe::sibling_log::{CommonLine, info_or_debug};
 use crate::run::event::{ConnectionId, Direction};
 
 /// An open connection.
@@ -215,7 +216,8 @@ impl Driver {
             self.relayed.cancel_stale(Some(node));
             self.handle_input(Input::Down(node));
         }
-        tracing::info!(
+        info_or_debug!(
+            self.should_log(CommonLine::Up(node)),
             node = self.config.name,
             peer = self.peers.get(&node),
             %address,
@@ -239,7 +241,10 @@ impl Driver {
                 self.relayed.cancel_stale(Some(node));
                 // Rebuild the roster, because the node's address may have changed.
                 self.is_roster_stale = true;
-                tracing::info!(
+                // Siblings stop together, and would report each other.
+                let is_expected = self.is_stopping && self.config.sibling_log.has_siblings();
+                info_or_debug!(
+                    !is_expected && self.should_log(CommonLine::Down(node, reason.to_string())),
                     node = self.config.name,
                     peer = self.peers.get(&node),
                     %reason,

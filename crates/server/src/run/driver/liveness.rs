@@ -16,6 +16,7 @@ use quorate_transport::{CloseReason, Sender, Timers};
 
 use super::Driver;
 use crate::config::Network;
+use crate::observe::sibling_log::{CommonLine, info_or_debug};
 use crate::run::event::{ConnectionId, Direction};
 
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
@@ -117,7 +118,11 @@ impl Driver {
         if timers != self.timers {
             self.timers = timers;
             self.config.endpoint.set_timers(timers);
-            tracing::info!(node = self.config.name, "using {network} timeouts");
+            info_or_debug!(
+                self.should_log(CommonLine::Timeouts(network)),
+                node = self.config.name,
+                "using {network} timeouts"
+            );
         }
     }
 

@@ -50,6 +50,7 @@ use crate::config::{FrontendConfig, Network};
 use crate::feature_levels::feature_levels;
 use crate::host::same_host::SameHostDetector;
 use crate::observe::metrics::{Metrics, SetMetric as _};
+use crate::observe::sibling_log::{CommonLine, SiblingLog, info_or_debug};
 use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
 use crate::observe::top::Sampler;
@@ -179,6 +180,8 @@ pub(crate) struct DriverConfig {
     pub(crate) tracer: Option<Tracer>,
     /// The resources of the host, for the status.
     pub(crate) capacity: Option<HostCapacity>,
+    /// Tells which lines a sibling has already logged.
+    pub(crate) sibling_log: SiblingLog,
     /// The status of this node's scheduled backups.
     pub(crate) backups: BackupReport,
     /// Whether the node has Redis clients, at its own address or its machine's.
@@ -641,10 +644,16 @@ impl Driver {
         }
     }
 
+    /// Whether to log the line at level `info`, because no sibling has just done so.
+    fn should_log(&self, line: CommonLine) -> bool {
+        self.config.sibling_log.should_log(line, Instant::now())
+    }
+
     /// Stops accepting requests, and sends a shutdown notice to peers and clients. The loop exits
     /// once pending requests have drained.
     fn start_draining(&mut self) {
-        tracing::info!(
+        info_or_debug!(
+            self.is_reopening || self.should_log(CommonLine::Draining),
             node = self.config.name,
             requests = self.pending.len(),
             "draining"

@@ -19,6 +19,10 @@ mod serving;
 #[cfg(test)]
 mod tests;
 
+use std::sync::{Arc, Mutex};
+
+use crate::observe::sibling_log::LogHistory;
+
 pub(crate) use acceptor::Acceptor;
 pub(crate) use active::ActiveNode;
 pub(crate) use colocated::{ColocatedNodes, Registration};
@@ -27,4 +31,7 @@ pub(crate) use serving::{MachineQueues, serve_machine_addresses};
 
 /// The state that siblings share. It outlives the restart of any of them.
 #[derive(Debug, Default)]
-pub(crate) struct Machine {}
+pub(crate) struct Machine {
+    /// What the siblings have logged.
+    pub(crate) log_history: Arc<Mutex<LogHistory>>,
+}

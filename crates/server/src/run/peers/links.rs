@@ -24,6 +24,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::clients::ClientLimits;
 use super::gossip::{GossipTransport, LocalGossipState};
+use crate::observe::sibling_log::SiblingLog;
 use crate::run::access::CredentialCache;
 use crate::run::event::{ConnectionId, Direction, Event, EventSender};
 
@@ -102,6 +103,7 @@ pub(crate) async fn maintain_connections(
     transport: GossipTransport,
     mut roster: watch::Receiver<Vec<NodeSpec>>,
     addresses: LayoutAddresses,
+    log: SiblingLog,
 ) {
     let mut dials = JoinSet::new();
     let mut running: SmallMap<NodeId, (NodeSpec, AbortHandle)> = SmallMap::new();
@@ -124,6 +126,7 @@ pub(crate) async fn maintain_connections(
                     addresses.clone(),
                     redials.clone(),
                     transport.clone(),
+                    log.clone(),
                 );
                 (spec, dials.spawn(dial))
             });
@@ -155,6 +158,7 @@ async fn maintain_connection(
     addresses: LayoutAddresses,
     redials: ReconnectPolicy,
     transport: GossipTransport,
+    log: SiblingLog,
 ) {
     let redial = &*redials.redial_signal(peer.id);
     let mut retries = 0;
@@ -204,8 +208,12 @@ async fn maintain_connection(
                 }
                 let reason = reason.to_string();
                 tracing::debug!(peer = peer.name, reason, "dial failed");
-                if disconnected_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {
+                if disconnected_since.elapsed() > WARN_AFTER
+                    && logged.as_ref() != Some(&reason)
+                    && log.should_log_dial_error(peer.id, &reason)
+                {
                     tracing::warn!(
+                        node = log.name(),
                         peer = peer.name,
                         reason,
                         "failed to connect to peer; retrying"

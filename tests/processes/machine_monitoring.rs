@@ -1,0 +1,49 @@
+//! A machine with several nodes is monitored like one server: its log, and its scrape target.
+
+use std::time::Duration;
+
+use quorate_tests::{Cluster, quorate_command};
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Starts the process of a machine with two nodes. It is known by the first of them.
+fn start_machine(cluster: &mut Cluster, machine: u16) {
+    let config = cluster
+        .client_config()
+        .with_file_name(format!("machine-{machine}.toml"));
+    let mut server = quorate_command();
+    server.args(["server", "--config"]).arg(config);
+    cluster.start_node_as(2 * machine - 1, &mut server);
+}
+
+#[test]
+#[ignore = "slow"]
+fn machine_logs_each_peer_once() {
+    let mut cluster = Cluster::init_as(6, 0, &["--nodes-per-machine", "2"]);
+    (1..=3).for_each(|machine| start_machine(&mut cluster, machine));
+    for node in 1..=2 {
+        cluster.await_metric(node, "quorate_peers_up", |peers| peers == 5);
+    }
+    cluster.node(5).stop(SOON);
+    for node in 1..=2 {
+        cluster.await_metric(node, "quorate_peers_up", |peers| peers <= 3);
+    }
+    cluster.node(1).stop(SOON);
+
+    let log = cluster.node(1).log();
+    let count = |parts: &[&str]| {
+        let has_parts = |line: &&str| parts.iter().all(|part| line.contains(part));
+        log.lines().filter(has_parts).count()
+    };
+    for peer in 1..=6 {
+        let peer = format!("peer=\"node-{peer}\"");
+        assert!(count(&[": up ", &peer]) >= 1, "{log}");
+    }
+    for peer in ["peer=\"node-5\"", "peer=\"node-6\""] {
+        assert!(count(&[": down ", peer, "reason="]) >= 1, "{log}");
+    }
+    // Each connection that breaks on a busy host adds a line of each kind.
+    let reconnections = count(&[": down "]) - 2;
+    assert!(count(&[": up "]) <= 6 + reconnections, "{log}");
+    assert_eq!(count(&[": draining "]), 1, "{log}");
+}
