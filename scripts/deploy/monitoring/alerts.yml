@@ -1,13 +1,17 @@
-# Alerts for a Quorate cluster. Prometheus must scrape its nodes as the job `quorate`, and no other
-# cluster (docs/operating/monitoring.md#alerts). Severities:
+# Alerts for a Quorate cluster. Prometheus must scrape each of its nodes once as the job `quorate`,
+# and no other cluster (docs/operating/monitoring.md#alerts). Severities:
 #
 #   critical  Clients get errors. Act at once.
 #   warning   The cluster still responds to its clients. Act within a day.
 #
 # QuorateClusterWarning and QuorateNodeWarning take their severity from the warning.
 #
-# The label `instance` is the address at which Prometheus scrapes a node. Each `runbook_url` is a
-# path in the repository. To make it a link, put the address of your copy of the guides before it.
+# A target is a node or a machine, and both kinds can be mixed. The label `instance` is the target's
+# address. A machine adds the label `node`, so group and match by both. For a node that has failed
+# or hangs, a machine exports only quorate_ready, and therefore no quorate_uptime_seconds.
+#
+# Each `runbook_url` is a path in the repository. To make it a link, put the address of your copy of
+# the guides before it.
 #
 # docs/reference/warnings.md#alerts lists the alert for each warning of `quorate status`. Nodes of
 # version 0.2 do not export quorate_warning, so rules that also use other metrics still cover them.
@@ -15,7 +19,11 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateMostNodesNotReady
-        expr: (sum(quorate_ready) or vector(0)) < count(up{job="quorate"}) / 2
+        # A target that is down may be a machine with many nodes, so ask the running nodes for the
+        # size of the cluster.
+        expr: >-
+          (sum(quorate_ready) or vector(0))
+          < (max(quorate_peers) + 1 or count(up{job="quorate"})) / 2
         for: 1m
         labels:
           severity: critical
@@ -29,48 +37,49 @@ groups:
         # Rejections for which the client is the reason do not count.
         expr: >-
           (
-            sum by (instance) (rate(quorate_rejected_total{
+            sum by (instance, node) (rate(quorate_rejected_total{
               reason!~"malformed|bad_context|invalid_argument|too_.*|siblings_too_large",
               reason!~"not_found|permission_denied",
               reason!~"condition_failed|conflict|change_blocked|bucket_.*|session_not_satisfied"
             }[5m]))
-            + sum by (instance) (rate(quorate_requests_total{outcome="quorum_timeout"}[5m]))
+            + sum by (instance, node) (rate(quorate_requests_total{outcome="quorum_timeout"}[5m]))
           )
-          / sum by (instance) (rate(quorate_requests_total[5m])) > 0.01
+          / sum by (instance, node) (rate(quorate_requests_total[5m])) > 0.01
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: High request failure rate on {{ $labels.instance }}
+          summary: High request failure rate on {{ or $labels.node $labels.instance }}
           description: >-
             {{ $value | humanizePercentage }} of client requests to
-            {{ $labels.instance }} were rejected or timed out in the last 5 minutes.
+            {{ or $labels.node $labels.instance }} were rejected or timed out in the last 5 minutes.
           runbook_url: docs/operating/failures.md#failed-requests
 
       - alert: QuorateNodeDown
-        expr: up{job="quorate"} == 0
+        expr: up{job="quorate"} == 0 or (quorate_ready unless quorate_uptime_seconds)
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} is down
+          summary: Node or machine {{ or $labels.node $labels.instance }} is down
           description: >-
-            Prometheus cannot scrape {{ $labels.instance }}. Other nodes are serving its requests.
+            {{ or $labels.node $labels.instance }} has failed, hangs or cannot be scraped. Other
+            nodes are serving its requests.
           runbook_url: docs/operating/failures.md#node-down
 
       - alert: QuorateNodeNotReady
         expr: >-
-          quorate_ready == 0
+          (quorate_ready == 0 and quorate_uptime_seconds)
           or quorate_partitions_recovering > 0
           or max without (code, severity) (quorate_warning{code="node_inactive"}) == 1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} is not ready
+          summary: Node {{ or $labels.node $labels.instance }} is not ready
           description: >-
-            {{ $labels.instance }} is up but rejecting some requests, because of a failed or stalled
-            disk, too few reachable peers, or data recovery.
+            {{ or $labels.node $labels.instance }} is up but rejecting some requests, because of a
+            failed or stalled disk, too few reachable peers, or data recovery.
           runbook_url: docs/operating/failures.md#node-not-ready
 
       - alert: QuorateNodeUnhealthy
@@ -80,23 +89,25 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} is unhealthy
+          summary: Node {{ or $labels.node $labels.instance }} is unhealthy
           description: >-
-            {{ $labels.instance }} is much slower than its peers, is flapping, or has a stalled
-            disk. Do not restart other nodes.
+            {{ or $labels.node $labels.instance }} is much slower than its peers, is flapping, or
+            has a stalled disk. Do not restart other nodes.
           runbook_url: docs/operating/failures.md#unhealthy-node
 
       - alert: QuorateNodePartitioned
         # If a node is down, QuorateNodeDown reports it.
-        expr: quorate_peers_up < quorate_peers unless on () up{job="quorate"} == 0
+        expr: >-
+          quorate_peers_up < quorate_peers
+          unless on () (up{job="quorate"} == 0 or (quorate_ready unless quorate_uptime_seconds))
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} has unreachable peers
+          summary: Node {{ or $labels.node $labels.instance }} has unreachable peers
           description: >-
-            {{ $labels.instance }} is connected to only {{ $value }} peers, although all
-            nodes are up.
+            {{ or $labels.node $labels.instance }} is connected to only {{ $value }} peers, although
+            all nodes are up.
           runbook_url: docs/operating/failures.md#network-partition
 
       - alert: QuorateDiskNearlyFull
@@ -110,10 +121,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Low disk space on {{ $labels.instance }}
+          summary: Low disk space on {{ or $labels.node $labels.instance }}
           description: >-
-            Only {{ $value | humanize1024 }}B free on {{ $labels.instance }}. The node stops storing
-            values when free space drops below disk_reserve.
+            Only {{ $value | humanize1024 }}B free on {{ or $labels.node $labels.instance }}. The
+            node stops storing values when free space drops below disk_reserve.
           runbook_url: docs/operating/failures.md#low-disk-space
 
       - alert: QuorateDiskSlow
@@ -124,10 +135,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Slow disk on {{ $labels.instance }}
+          summary: Slow disk on {{ or $labels.node $labels.instance }}
           description: >-
-            The disk backlog of {{ $labels.instance }} is full or nearly full. At its limit, the
-            node rejects writes.
+            The disk backlog of {{ or $labels.node $labels.instance }} is full or nearly full. At
+            its limit, the node rejects writes.
           runbook_url: docs/operating/failures.md#slow-disk
 
       - alert: QuorateDiskCorrupt
@@ -137,10 +148,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Data corruption on {{ $labels.instance }}
+          summary: Data corruption on {{ or $labels.node $labels.instance }}
           description: >-
-            {{ $labels.instance }} has corrupt records, or found some in the last hour. It repairs
-            them from other replicas.
+            {{ or $labels.node $labels.instance }} has corrupt records, or found some in the last
+            hour. It repairs them from other replicas.
           runbook_url: docs/operating/failures.md#corrupt-records
 
       - alert: QuorateGcBacklog
@@ -148,9 +159,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Tombstone garbage collection on {{ $labels.instance }} is behind
+          summary: Tombstone garbage collection on {{ or $labels.node $labels.instance }} is behind
           description: >-
-            Garbage collection on {{ $labels.instance }} is overdue by
+            Garbage collection on {{ or $labels.node $labels.instance }} is overdue by
             {{ $value | humanizeDuration }}. Deleted and expired keys are not fully reclaimed.
           runbook_url: docs/operating/maintenance.md#tombstone-garbage-collection
 
@@ -163,8 +174,8 @@ groups:
               and on () sum(increase(quorate_hints_rejected_total[5m])) > 0
             )
             or (
-              topk by (instance) (1, quorate_hints_pending_bytes > 0)
-              and on (instance) quorate_warning{code="hints_full"} == 1
+              topk by (instance, node) (1, quorate_hints_pending_bytes > 0)
+              and on (instance, node) quorate_warning{code="hints_full"} == 1
             )
           )
         for: 1m
@@ -201,22 +212,25 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} is still catching up
+          summary: Node {{ or $labels.node $labels.instance }} is still catching up
           description: >-
-            {{ $labels.instance }} has been fetching missed writes for an hour. Do not stop other
-            nodes.
+            {{ or $labels.node $labels.instance }} has been fetching missed writes for an hour. Do
+            not stop other nodes.
           runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateRepairOverdue
-        expr: quorate_exchange_age_max_seconds > 3600 unless on () up{job="quorate"} == 0
+        expr: >-
+          quorate_exchange_age_max_seconds > 3600
+          unless on () (up{job="quorate"} == 0 or (quorate_ready unless quorate_uptime_seconds))
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Anti-entropy is stalled on {{ $labels.instance }}
+          summary: Anti-entropy is stalled on {{ or $labels.node $labels.instance }}
           description: >-
-            {{ $labels.instance }} has not compared one of its partitions with another replica for
-            {{ $value | humanizeDuration }}. Inconsistencies are not being repaired.
+            {{ or $labels.node $labels.instance }} has not compared one of its partitions with
+            another replica for {{ $value | humanizeDuration }}. Inconsistencies are not being
+            repaired.
           runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateClockSkew
@@ -237,10 +251,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Clock skew on {{ $labels.instance }}
+          summary: Clock skew on {{ or $labels.node $labels.instance }}
           description: >-
-            The clock of {{ $labels.instance }} is off by more than 5 seconds. From 30 minutes, the
-            node rejects timestamped writes.
+            The clock of {{ or $labels.node $labels.instance }} is off by more than 5 seconds. From
+            30 minutes, the node rejects timestamped writes.
           runbook_url: docs/operating/failures.md#clock-skew
 
       - alert: QuorateSecretMismatch
@@ -278,10 +292,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Outdated layout on {{ $labels.instance }}
+          summary: Outdated layout on {{ or $labels.node $labels.instance }}
           description: >-
-            {{ $labels.instance }} still uses layout {{ $value }}, so requests between it and other
-            nodes fail.
+            {{ or $labels.node $labels.instance }} still uses layout {{ $value }}, so requests
+            between it and other nodes fail.
           runbook_url: docs/reference/warnings.md#layout-changes-and-upgrades
 
       - alert: QuorateCertificateExpiring
@@ -291,10 +305,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Certificate renewal overdue on {{ $labels.instance }}
+          summary: Certificate renewal overdue on {{ or $labels.node $labels.instance }}
           description: >-
-            The certificate for {{ $labels.instance }} is due for renewal. Once it expires, the
-            node cannot connect to its peers.
+            The certificate for {{ or $labels.node $labels.instance }} is due for renewal. Once it
+            expires, the node cannot connect to its peers.
           runbook_url: docs/operating/certificates.md#renew-certificates
 
       - alert: QuorateCaExpiring
@@ -338,8 +352,8 @@ groups:
           max by (from_region, to_region) (
             quorate_region_replication_lag_seconds > 60
             or (
-              topk by (instance) (1, quorate_region_replication_lag_seconds)
-              and on (instance) quorate_warning{code="region_link_saturated"} == 1
+              topk by (instance, node) (1, quorate_region_replication_lag_seconds)
+              and on (instance, node) quorate_warning{code="region_link_saturated"} == 1
             )
           )
         for: 10m
@@ -360,10 +374,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Oversized partition on {{ $labels.instance }}
+          summary: Oversized partition on {{ or $labels.node $labels.instance }}
           description: >-
-            A partition on {{ $labels.instance }} has {{ $value | humanize1024 }}B, at least four
-            times the average. This is usually caused by a very large key group.
+            A partition on {{ or $labels.node $labels.instance }} has {{ $value | humanize1024 }}B,
+            at least four times the average. This is usually caused by a very large key group.
           runbook_url: docs/operating/maintenance.md#large-groups
 
       - alert: QuorateClusterWarning
@@ -392,6 +406,6 @@ groups:
           } == 1
         for: 5m
         annotations:
-          summary: Node {{ $labels.instance }} has the warning {{ $labels.code }}
+          summary: Node {{ or $labels.node $labels.instance }} has the warning {{ $labels.code }}
           description: Run `quorate status` for the details and the remedy.
           runbook_url: docs/reference/warnings.md
