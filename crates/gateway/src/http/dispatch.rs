@@ -241,7 +241,7 @@ async fn handle_request(
         Route::GetBucket(name) => buckets::get(backend, parts, name).await,
         Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
-        Route::Metrics => cluster::metrics(gateway, parts),
+        Route::Metrics => cluster::metrics(gateway, parts).await,
         Route::Overview => cluster::get_overview(backend, parts).await,
         Route::Layout => Ok(render::ok(
             JSON,

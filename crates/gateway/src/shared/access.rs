@@ -320,9 +320,9 @@ impl RestrictedBackend {
     }
 
     /// The metrics of all nodes of the machine, if the token allows reading them.
-    pub(crate) fn machine_metrics(&self) -> Result<String, Rejection> {
+    pub(crate) async fn machine_metrics(&self) -> Result<String, Rejection> {
         self.check_metrics()?;
-        self.backend.machine_metrics()
+        self.backend.machine_metrics().await
     }
 
     /// Checks that the token allows reading metrics.

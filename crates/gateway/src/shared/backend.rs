@@ -125,9 +125,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Like [`Backend::metrics`], for all nodes of the backend's process.
     ///
     /// # Errors
-    /// See [`Backend::metrics`].
-    fn machine_metrics(&self) -> Result<String, Rejection> {
-        self.metrics()
+    /// As [`Backend::metrics`], and if too many scrapes are waiting.
+    fn machine_metrics(&self) -> BoxFuture<'_, Result<String, Rejection>> {
+        Box::pin(async { self.metrics() })
     }
 
     /// The credential that a bearer token belongs to.

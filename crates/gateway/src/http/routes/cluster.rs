@@ -30,15 +30,21 @@ const PROMETHEUS: HeaderValue =
 const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-/// Serves `/metrics`: the node's metrics, in the format that the client accepts.
-pub(crate) fn metrics(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
+/// Serves the metrics of the node or machine, in the format that the client accepts.
+pub(crate) async fn metrics(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
     let text = if gateway.is_machine_address {
-        gateway.backend.machine_metrics()?
+        gateway.backend.machine_metrics().await?
     } else {
         gateway.backend.metrics()?
     };
     let mut response = if accept::wants_open_metrics(&parts.headers) {
         ok(OPEN_METRICS, text)
+    } else if gateway.is_machine_address {
+        // Use a blocking task: a machine's text has megabytes, and this thread serves a node.
+        let text = tokio::task::spawn_blocking(move || exposition::to_prometheus(&text))
+            .await
+            .unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        ok(PROMETHEUS, text)
     } else {
         ok(PROMETHEUS, exposition::to_prometheus(&text))
     };

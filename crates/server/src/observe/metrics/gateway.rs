@@ -38,13 +38,12 @@ impl GatewayMetrics {
             client_region_failed_over: Gauge = stats(&client).is_failed_over,
                 "1 if the gateway has failed over to a remote region";
         });
-        process::register(&mut registry);
         GatewayMetrics { registry, http }
     }
 
     /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
-        encode_text(&self.registry)
+        encode_text(&[&self.registry, &process::registry()])
     }
 }
 

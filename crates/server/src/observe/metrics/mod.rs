@@ -15,6 +15,7 @@ mod gateway;
 mod gossip;
 mod http;
 mod labels;
+mod machine;
 mod maintenance;
 mod node;
 mod notify;
@@ -45,6 +46,7 @@ pub(crate) use gateway::GatewayMetrics;
 pub(crate) use http::FrontendStats;
 use labels::{OPERATIONS, OUTCOMES, REASONS, REPLICA_REQUESTS};
 pub(crate) use labels::{Operation, reason_name};
+pub(crate) use machine::{MachineEncoder, ScrapedNode};
 pub(crate) use node::NodeSample;
 pub(crate) use table::SetMetric;
 use table::{DurationHistogram, metrics_by_label, or_unknown};
@@ -130,7 +132,6 @@ impl Metrics {
             registry: {
                 process::register_storage(&mut registry, storage);
                 redis::register(&mut registry, &frontends.redis);
-                process::register(&mut registry);
                 registry
             },
         };
@@ -145,7 +146,7 @@ impl Metrics {
 
     /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
-        table::encode_text(&self.registry)
+        table::encode_text(&[&self.registry, &process::registry()])
     }
 
     /// Counts a request from one of this node's clients.

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use prometheus_client::registry::Registry;
 use quorate_rocks::Counters;
 
-use super::table::{MICRO, StorageHistogram, or_unknown, scraped};
+use super::table::{MICRO, PREFIX, StorageHistogram, or_unknown, scraped};
 use crate::observe::log_queue::LogQueue;
 
 pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>) {
@@ -41,9 +41,9 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
     );
 }
 
-/// Registers the metrics of the process. Nodes in the same process, as in `quorate dev`, report the
-/// same values.
-pub(super) fn register(registry: &mut Registry) {
+/// Returns the metrics of the process. Nodes in the same process report the same values.
+pub(super) fn registry() -> Registry {
+    let mut registry = Registry::with_prefix(PREFIX);
     scraped!(registry, {
         process_log_lines_dropped: Counter = LogQueue::get().map_or(0, LogQueue::dropped_lines),
             "Log and audit lines dropped because standard error was blocked or failed";
@@ -54,6 +54,7 @@ pub(super) fn register(registry: &mut Registry) {
         process_open_fds: Gauge = or_unknown(open_files()),
             "Open file descriptors; -1 if unknown";
     });
+    registry
 }
 
 fn cpu_seconds() -> f64 {

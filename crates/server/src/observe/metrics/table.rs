@@ -20,6 +20,9 @@ const REQUEST_BOUNDS_US: &[u64] = &[
     1_000_000, 2_000_000, 5_000_000, 30_000_000,
 ];
 
+/// The first word of all metric names.
+pub(super) const PREFIX: &str = "quorate";
+
 pub(super) const MICRO: f64 = 1e-6;
 
 /// A metric with `N` labels, whose values are known in advance.
@@ -99,16 +102,19 @@ pub(super) use {by_variant, metrics, scraped};
 
 /// Creates a registry that contains only the build information.
 pub(super) fn new_registry() -> Registry {
-    let mut registry = Registry::with_prefix("quorate");
+    let mut registry = Registry::with_prefix(PREFIX);
     let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
     registry.register("build", "Build information", info);
     registry
 }
 
 /// Encodes all metrics as OpenMetrics text.
-pub(super) fn encode_text(registry: &Registry) -> String {
+pub(super) fn encode_text(registries: &[&Registry]) -> String {
     let mut out = String::with_capacity(32 * 1024);
-    text::encode(&mut out, registry).expect("writing to memory succeeds");
+    for registry in registries {
+        text::encode_registry(&mut out, registry).expect("writing to memory succeeds");
+    }
+    text::encode_eof(&mut out).expect("writing to memory succeeds");
     out
 }
 

@@ -17,6 +17,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::colocated::{ColocatedNode, ColocatedNodes};
 use super::serving::{Inbox, MachineInboxes};
 use crate::config::MachineAddresses;
+use crate::observe::metrics::MachineEncoder;
 use crate::run::frontends;
 use crate::run::start_error::StartError;
 
@@ -49,6 +50,8 @@ impl Acceptor {
         nodes: Arc<ColocatedNodes>,
     ) -> Result<Acceptor, StartError> {
         let internal = |error: std::io::Error| StartError::Internal(error.to_string());
+        let encoder = MachineEncoder::start().map_err(internal)?;
+        nodes.encoder.get_or_init(|| encoder);
         let stop = Arc::new(Notify::new());
         let stopped = Arc::clone(&stop);
         let (report, bound) = std::sync::mpsc::sync_channel(1);

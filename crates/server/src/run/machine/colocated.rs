@@ -1,16 +1,18 @@
 //! The nodes of one process, whether they are running or not.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use quorate_gateway::MachineProbe;
 use quorate_node::Node;
+use quorate_protocol::Rejection;
 use quorate_ring::{ClusterId, NodeSpec};
 
 use super::Machine;
 use super::active::ActiveNode;
 use crate::config::ValidatedConfig;
+use crate::observe::metrics::{MachineEncoder, ScrapedNode};
 
 /// A node hangs if its event loop has not run for this long. The remedy is a restart of the whole
 /// process, so this is far longer than any stall under load.
@@ -22,6 +24,8 @@ pub(crate) struct ColocatedNodes {
     nodes: Vec<ColocatedNode>,
     /// The machines of the nodes, by cluster and machine name.
     machines: Mutex<BTreeMap<(ClusterId, String), Arc<Machine>>>,
+    /// Set before the machine addresses are served. Other processes do not need its thread.
+    pub(super) encoder: OnceLock<MachineEncoder>,
 }
 
 /// One node of the process, across its restarts.
@@ -63,6 +67,16 @@ impl ColocatedNode {
         }
     }
 
+    fn scrape(&self) -> ScrapedNode {
+        // A node that is only briefly unresponsive keeps its series, which explain the stall.
+        let active = self.active().filter(|_| self.alive().is_ok());
+        ScrapedNode {
+            name: self.name.clone(),
+            metrics: active.map(|active| Arc::clone(&active.node.metrics)),
+            is_ready: self.ready().is_ok(),
+        }
+    }
+
     fn alive(&self) -> Result<(), String> {
         match self.active().map(|active| active.silence()) {
             Some(silence) if silence >= HANGS_AFTER => {
@@ -82,6 +96,7 @@ impl ColocatedNodes {
         Arc::new(ColocatedNodes {
             nodes: nodes.collect(),
             machines: Mutex::default(),
+            encoder: OnceLock::new(),
         })
     }
 
@@ -133,6 +148,14 @@ impl ColocatedNodes {
             .iter()
             .filter_map(|node| Some((node.name.clone(), node.state().failure.clone()?)))
             .collect()
+    }
+
+    /// Returns the metrics of all nodes as OpenMetrics text, without waiting for any node's thread.
+    pub(super) async fn metrics(&self) -> Result<String, Rejection> {
+        let encoder = self.encoder.get().expect("the acceptor has started it");
+        encoder
+            .text(self.nodes.iter().map(ColocatedNode::scrape).collect())
+            .await
     }
 
     /// Checks a condition on the nodes. The error names those that violate it.

@@ -196,6 +196,10 @@ impl Backend for RoutingBackend {
         Ok(self.own.node.metrics.text())
     }
 
+    fn machine_metrics(&self) -> BoxFuture<'_, Result<String, Rejection>> {
+        Box::pin(self.colocated.metrics())
+    }
+
     fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         self.own.node.access.credential_for_token(token)
     }

@@ -293,6 +293,12 @@ fn a_hung_sibling_is_bypassed_and_fails_the_probes() {
         await_status(cluster.node_http(0), "/healthz", 200);
         let hung = await_status(cluster.http(), "/healthz", 503);
         assert!(hung.contains("node-2: event loop has hung"), "{hung}");
+        let metrics = await_status(cluster.http(), "/metrics", 200);
+        let of_hung_node: Vec<&str> = metrics
+            .lines()
+            .filter(|line| line.contains(r#"node="node-2""#))
+            .collect();
+        assert_eq!(of_hung_node, [r#"quorate_ready{node="node-2"} 0"#]);
         resume.send(()).unwrap();
         await_status(cluster.http(), "/healthz", 200);
     });
