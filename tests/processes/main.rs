@@ -68,6 +68,7 @@ mod redis_hash_tags;
 mod redis_hostile;
 mod redis_keys;
 mod redis_limits;
+mod redis_machines;
 mod redis_operators;
 mod redis_scripts;
 mod redundancy;

@@ -271,6 +271,8 @@ fn redis_frontend_imports_follow_the_layers() {
         "watch",
         "across_hash_tags transaction",
         "batch",
+        "queues",
+        "executor",
         "pipeline",
     ];
     assert_layers("gateway", &["redis", "execution"], execution);

@@ -77,7 +77,9 @@ mod shared;
 pub use http::dispatch::router;
 pub use http::request::request_id::REQUEST_ID;
 pub use http::serve::HttpFrontend;
-pub use redis::{CommandCount, Outcome, RedisFrontend, RedisStats, pop_reply_bytes_max};
+pub use redis::{
+    CommandCount, Outcome, RedisFrontend, RedisStats, SharedRedisState, pop_reply_bytes_max,
+};
 pub use shared::access::{AccessRules, REJECTION_DELAY, RouteScope};
 pub use shared::backend::{
     Backend, BoxFuture, Experiment, MachineProbe, RequestSource, experiments_unsupported,

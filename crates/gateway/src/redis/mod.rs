@@ -24,6 +24,7 @@ mod pubsub;
 mod stats;
 mod store;
 
+pub use connection::frontend::SharedRedisState;
 pub use connection::serve::RedisFrontend;
 pub use stats::{CommandCount, Outcome, RedisStats};
 pub use store::pop_reply_bytes_max;

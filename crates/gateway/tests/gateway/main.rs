@@ -17,6 +17,7 @@ mod locks;
 mod openapi;
 mod redis;
 mod redis_info;
+mod redis_siblings;
 mod requests;
 mod response_memory;
 mod sessions;

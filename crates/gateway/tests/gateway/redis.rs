@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, RedisStats};
+use quorate_gateway::{
+    AccessRules, Backend, BoxFuture, Limits, RedisFrontend, RedisStats, SharedRedisState,
+};
 use quorate_protocol::{
     BucketAction, BucketRequest, Consistency, Header, KeyResponse, QuorumTimeout, Rejection,
     Request, Response,
@@ -55,7 +57,8 @@ impl Frontend {
             let _ = stopped.await;
         };
         let stats = Arc::new(RedisStats::default());
-        let frontend = RedisFrontend::new(backend, limits, rules, stats);
+        let frontend =
+            RedisFrontend::new(backend, limits, rules, stats, SharedRedisState::default());
         let serving = async move { frontend.serve(listener.into(), None, stops).await };
         Frontend {
             store,
@@ -110,7 +113,7 @@ async fn clients_need_a_token_with_the_right_role() {
 }
 
 /// Makes the store respond to every request that `redis-0` exists.
-async fn script_database(store: &Store, consistency: Consistency) {
+pub(crate) async fn script_database(store: &Store, consistency: Consistency) {
     let bucket = "redis-0".to_owned();
     let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });

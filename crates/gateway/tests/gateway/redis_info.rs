@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Limits, Outcome, RedisFrontend, RedisStats};
+use quorate_gateway::{AccessRules, Limits, Outcome, RedisFrontend, RedisStats, SharedRedisState};
 use quorate_protocol::{Listing, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,7 +26,7 @@ async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     let rules = AccessRules::default();
     let limits = Limits::default();
     let never = std::future::pending();
-    let frontend = RedisFrontend::new(backend, limits, rules, stats);
+    let frontend = RedisFrontend::new(backend, limits, rules, stats, SharedRedisState::default());
     tokio::spawn(async move { frontend.serve(listener.into(), None, never).await });
     (store, address)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_gateway::{
-    Backend, HttpFrontend, Limits, Listener, RedisFrontend, RouteScope, ServerTls,
+    Backend, HttpFrontend, Limits, Listener, RedisFrontend, RouteScope, ServerTls, SharedRedisState,
 };
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
@@ -111,6 +111,7 @@ impl Frontends {
         tls: Option<Arc<ServerTls>>,
         backend: Arc<dyn Backend>,
         stats: &FrontendStats,
+        shared: SharedRedisState,
     ) -> Arc<Frontends> {
         let FrontendConfig { limits, access, .. } = config;
         let http = |limits| {
@@ -124,7 +125,7 @@ impl Frontends {
             ..limits.clone()
         });
         let stats = Arc::clone(&stats.redis);
-        let redis = RedisFrontend::new(backend, limits.clone(), access.clone(), stats);
+        let redis = RedisFrontend::new(backend, limits.clone(), access.clone(), stats, shared);
         Arc::new(Frontends {
             clients,
             admin,

@@ -690,7 +690,8 @@ async fn serve(
     let active = Arc::new(ActiveNode::new(backend, Arc::clone(&machine), inboxes));
     let routing = RoutingBackend::new(Arc::clone(&active), Arc::clone(colocated));
     let tls = checked.tls.clone();
-    let frontends = Frontends::new(&config.frontends, tls, Arc::new(routing), &traffic);
+    let redis = machine.redis.clone();
+    let frontends = Frontends::new(&config.frontends, tls, Arc::new(routing), &traffic, redis);
     let own_addresses = Arc::clone(&frontends).serve(listeners, frontend_shutdown.clone());
     let machine_addresses = serve_machine_addresses(
         frontends,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_access::{AuthError, Credential};
 use quorate_client::Client;
 use quorate_client::internal::NodeDescription;
-use quorate_gateway::{Backend, BoxFuture};
+use quorate_gateway::{Backend, BoxFuture, SharedRedisState};
 use quorate_protocol::{Header, Principal, Rejection, Request, Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -89,7 +89,14 @@ impl StandaloneGateway {
             certificate,
             check,
         ));
-        let frontends = Frontends::new(&config, tls, Arc::new(cluster.clone()), &traffic);
+        let redis_state = SharedRedisState::default();
+        let frontends = Frontends::new(
+            &config,
+            tls,
+            Arc::new(cluster.clone()),
+            &traffic,
+            redis_state,
+        );
         let serving = tokio::spawn(frontends.serve(listeners, closing));
         Ok(StandaloneGateway {
             address,

@@ -4,7 +4,7 @@
 //! `session` and `multi` hold per-connection state, and `frontend` holds the shared state.
 
 mod dispatch;
-mod frontend;
+pub(super) mod frontend;
 mod inbox;
 mod info;
 mod multi;

@@ -8,7 +8,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
 use super::dispatch::Connection;
-use super::frontend::Frontend;
+use super::frontend::{Frontend, SharedRedisState};
 use crate::redis::stats::RedisStats;
 use crate::redis::store::context::StoreContext;
 use crate::shared::access::AccessRules;
@@ -44,11 +44,12 @@ impl RedisFrontend {
         limits: Limits,
         rules: AccessRules,
         stats: Arc<RedisStats>,
+        shared: SharedRedisState,
     ) -> RedisFrontend {
         let connections = ConnectionPool::new(&limits, Arc::clone(stats.connections()));
         let context = StoreContext::new(&backend, limits, rules, stats);
         RedisFrontend {
-            frontend: Arc::new(Frontend::new(backend, context)),
+            frontend: Arc::new(Frontend::new(backend, context, shared)),
             connections,
         }
     }

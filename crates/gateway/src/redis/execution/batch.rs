@@ -5,23 +5,22 @@
 //! read set. A single write then stores their changes, on condition that the keys are unchanged,
 //! and only then are replies sent. After a conflict, the next batch retries the transactions while
 //! holding a reservation at the first replica, which makes other clients wait.
+//!
+//! The store requests and the read set are charged to the client of the first transaction. Each
+//! transaction is authorized, and reserves its replies, at its own frontend.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_redis::Error;
-use quorate_script::{Owner, Pool};
-use tokio::sync::oneshot;
+use quorate_script::Pool;
 use tokio::time::Instant;
 
 use super::read_set::{AHEAD_MAX, CommitOutcome, ReadSet};
-use super::scripts::{ScriptEngine, deadline_exceeded, script_owner};
+use super::scripts::deadline_exceeded;
 use super::transaction::{OptimisticTransaction, SLICE_MAX, TransactionError, TransactionReplies};
 use super::watch::check_versions;
-use crate::shared::run_queue;
 
 /// The maximum number of transactions per batch.
 const TRANSACTIONS_MAX: usize = 1_000;
@@ -32,211 +31,143 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The outcome of a transaction.
 pub(super) type TransactionResult = Result<TransactionReplies, Error>;
 
-struct QueuedTransaction {
-    transaction: OptimisticTransaction,
-    reply_to: oneshot::Sender<TransactionResult>,
-}
-
-/// Identifies a transaction queue by its owner (credential and bucket) and hash tag.
-type QueueId = (Owner, Bytes);
-
-/// The transactions queued for the next batch, per hash tag. An entry exists as long as the task
-/// for its hash tag is running.
-#[derive(Default)]
-struct TransactionQueues(Mutex<HashMap<QueueId, VecDeque<QueuedTransaction>>>);
-
-impl TransactionQueues {
-    fn lock(&self) -> MutexGuard<'_, HashMap<QueueId, VecDeque<QueuedTransaction>>> {
-        // Nothing panics under this lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Moves newly queued transactions to the end of `transactions`, which holds those left over
-    /// from the previous batch. If `transactions` is still empty, removes the queue and returns
-    /// false.
-    fn try_refill_batch(
-        &self,
-        id: &QueueId,
-        transactions: &mut VecDeque<QueuedTransaction>,
-    ) -> bool {
-        let mut queues = self.lock();
-        if let Some(queue) = queues.get_mut(id) {
-            transactions
-                .extend(queue.drain(..queue.len().min(TRANSACTIONS_MAX - transactions.len())));
-        }
-        if transactions.is_empty() {
-            queues.remove(id);
-        }
-        !transactions.is_empty()
-    }
-}
-
-/// Runs the optimistic transactions of all connections.
-pub(crate) struct Executor {
-    pub(crate) scripts: ScriptEngine,
-    queues: TransactionQueues,
-}
-
-impl Executor {
-    pub(crate) fn new(scripts: ScriptEngine) -> Executor {
-        Executor {
-            scripts,
-            queues: TransactionQueues::default(),
-        }
-    }
-
-    /// Runs one caller's transactions on a hash tag, in order. If `hash_tag` is `None`, there is a
-    /// single transaction, whose first key determines the hash tag.
-    pub(super) async fn run(
-        self: &Arc<Self>,
-        hash_tag: Option<Bytes>,
-        transactions: Vec<OptimisticTransaction>,
-    ) -> Vec<TransactionResult> {
-        let caller = Arc::clone(&transactions[0].caller);
-        let queued = transactions.into_iter().map(|transaction| {
-            let (reply_to, receiver) = oneshot::channel();
-            let queued = QueuedTransaction {
-                transaction,
-                reply_to,
-            };
-            (queued, receiver)
-        });
-        let (mut transactions, receivers): (VecDeque<_>, Vec<_>) = queued.unzip();
-        if let Some(hash_tag) = hash_tag {
-            let mut queues = self.queues.lock();
-            match queues.entry((script_owner(&caller), hash_tag)) {
-                Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
-                Entry::Vacant(entry) => {
-                    let serve = Arc::clone(self).serve_hash_tag(entry.key().clone());
-                    tokio::spawn(run_queue::schedule_in_current_connection(serve));
-                    entry.insert(transactions);
-                }
-            }
-        } else {
-            let mut batcher = Batcher::new(None, transactions);
-            while !batcher.transactions.is_empty() {
-                batcher.run_batch(&self.scripts.pool).await;
-            }
-        }
-        let mut results = Vec::with_capacity(receivers.len());
-        for receiver in receivers {
-            let message = "outcome unknown: server is shutting down";
-            results.push(
-                receiver
-                    .await
-                    .unwrap_or(Err(Error::Unconfirmed(message.into()))),
-            );
-        }
-        results
-    }
-
-    /// Runs batches for a hash tag until its queue is empty.
-    async fn serve_hash_tag(self: Arc<Self>, id: QueueId) {
-        let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
-        while self.queues.try_refill_batch(&id, &mut batcher.transactions) {
-            batcher.run_batch(&self.scripts.pool).await;
-        }
-    }
-}
-
-/// Runs the batches of one hash tag.
-struct Batcher {
-    hash_tag: Option<Bytes>,
-    transactions: VecDeque<QueuedTransaction>,
+/// How the next batch of a hash tag runs. It adapts to the outcomes of the earlier ones.
+#[derive(Clone, Copy)]
+pub(super) struct BatchPolicy {
     takes_reservation: bool,
     /// The maximum number of transactions in the next batch.
-    transactions_max: usize,
+    pub(super) transactions_max: usize,
 }
 
-impl Batcher {
-    fn new(hash_tag: Option<Bytes>, transactions: VecDeque<QueuedTransaction>) -> Batcher {
-        Batcher {
-            hash_tag,
-            transactions,
+impl Default for BatchPolicy {
+    fn default() -> Self {
+        BatchPolicy {
             takes_reservation: false,
             transactions_max: TRANSACTIONS_MAX,
         }
     }
+}
 
-    /// Runs one batch, and responds to the transactions that completed.
-    async fn run_batch(&mut self, pool: &Pool) {
+/// What a batch has completed.
+pub(super) struct BatchOutcome {
+    /// The results of the first transactions. The others were not applied, and must run again.
+    pub(super) results: Vec<TransactionResult>,
+    /// The key reads that are not charged to the credential's rate limit yet. One read per
+    /// transaction was charged earlier.
+    pub(super) extra_reads: usize,
+}
+
+/// One or more transactions on a hash tag.
+pub(super) struct Batch<'a> {
+    hash_tag: Option<&'a Bytes>,
+    transactions: &'a [Arc<OptimisticTransaction>],
+}
+
+impl<'a> Batch<'a> {
+    pub(super) fn new(
+        hash_tag: Option<&'a Bytes>,
+        transactions: &'a [Arc<OptimisticTransaction>],
+    ) -> Self {
+        Batch {
+            hash_tag,
+            transactions,
+        }
+    }
+
+    /// Runs the batch, and updates `policy`. If `before_commit` fails, nothing is stored.
+    pub(super) async fn run(
+        &self,
+        policy: &mut BatchPolicy,
+        pool: &Pool,
+        before_commit: impl FnOnce() -> Result<(), Error>,
+    ) -> BatchOutcome {
         let now = Instant::now();
         let expired = self
             .transactions
             .iter()
-            .take_while(|queued| queued.transaction.deadline <= now)
+            .take_while(|transaction| transaction.deadline <= now)
             .count();
-        self.respond(vec![Err(deadline_exceeded()); expired]);
-        let Some(QueuedTransaction {
-            transaction: first, ..
-        }) = self.transactions.front()
-        else {
-            return;
-        };
-        let caller = Arc::clone(&first.caller);
+        if expired > 0 {
+            return BatchOutcome {
+                results: vec![Err(deadline_exceeded()); expired],
+                extra_reads: 0,
+            };
+        }
+        let first = &self.transactions[0];
+        let caller = &first.caller;
         // Mark the batch as in flight for the run queue, because other clients may be waiting for
         // its reservation.
         let _in_flight = caller.backend.mark_in_flight();
         let mut read_set = ReadSet::new(
-            &caller,
+            caller,
             &first.memory,
-            self.hash_tag.clone(),
-            self.takes_reservation,
+            self.hash_tag.cloned(),
+            policy.takes_reservation,
         );
         let results = self.run_transactions(&mut read_set, pool).await;
         let count = results.len();
-        let reads = read_set.read_count();
+        let extra_reads = read_set.read_count().saturating_sub(count);
         let has_writes = read_set.has_writes();
-        let commit = read_set.commit().await;
+        let commit = match before_commit() {
+            Ok(()) => read_set.commit().await,
+            Err(error) => Err(error),
+        };
         if !matches!(commit, Ok(CommitOutcome::Done)) {
-            for (queued, result) in self.transactions.iter().zip(&results) {
+            for (transaction, result) in self.transactions.iter().zip(&results) {
                 let replies = result.as_ref().ok().and_then(Option::as_ref);
-                queued
-                    .transaction
-                    .release_replies(replies.map_or(&[], Vec::as_slice));
+                transaction.release_replies(replies.map_or(&[], Vec::as_slice));
                 // Check watched keys before a retry, because the retry's read set would not reveal
                 // a key that was created and deleted in between.
-                if let Some(watch) = &queued.transaction.watch
+                if let Some(watch) = &transaction.watch
                     && replies.is_some()
                     && matches!(commit, Ok(CommitOutcome::KeyChanged))
                 {
-                    check_versions(watch, &caller, &queued.transaction.memory).await;
+                    check_versions(watch, caller, &transaction.memory).await;
                 }
             }
         }
-        match commit {
+        let results = match commit {
             Ok(CommitOutcome::Done) => {
-                self.takes_reservation &= has_writes;
-                self.transactions_max = TRANSACTIONS_MAX.min(2 * self.transactions_max);
-                self.respond(results);
+                policy.takes_reservation &= has_writes;
+                policy.transactions_max = TRANSACTIONS_MAX.min(2 * policy.transactions_max);
+                results
             }
-            Ok(CommitOutcome::KeyChanged) if self.takes_reservation => {
-                tokio::time::sleep(RETRY_DELAY).await
+            Ok(CommitOutcome::KeyChanged) => {
+                if policy.takes_reservation {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                policy.takes_reservation = true;
+                Vec::new()
             }
-            Ok(CommitOutcome::KeyChanged) => self.takes_reservation = true,
-            Ok(CommitOutcome::TooLarge(_)) if count > 1 => self.transactions_max = count / 2,
-            Ok(CommitOutcome::TooLarge(error)) | Err(error) => {
-                self.respond(vec![Err(error); count])
+            Ok(CommitOutcome::TooLarge(_)) if count > 1 => {
+                policy.transactions_max = count / 2;
+                Vec::new()
             }
-        }
-        // Charge each key read to the credential's rate limit, except for one read per transaction,
-        // which was charged earlier.
-        for _ in count..reads {
-            caller.wait_for_quota().await;
+            Ok(CommitOutcome::TooLarge(error)) | Err(error) => vec![Err(error); count],
+        };
+        BatchOutcome {
+            results,
+            extra_reads,
         }
     }
 
-    /// Runs transactions from the front of the queue, at least one.
+    /// Checks a sibling's transaction against the credentials of its own node. The batch reads with
+    /// the first transaction's token, and the nodes may not have seen the same revocations yet.
+    fn authorize_reads(&self, transaction: &OptimisticTransaction) -> Result<(), Error> {
+        let caller = &transaction.caller;
+        if Arc::ptr_eq(&caller.context, &self.transactions[0].caller.context) {
+            return Ok(());
+        }
+        caller.check_reads()
+    }
+
+    /// Runs transactions from the front of the batch, at least one.
     async fn run_transactions(
         &self,
         read_set: &mut ReadSet<'_>,
         pool: &Pool,
     ) -> Vec<TransactionResult> {
-        let transactions = self
-            .transactions
-            .iter()
-            .take(self.transactions_max)
-            .map(|queued| &queued.transaction);
+        let transactions = self.transactions.iter().map(Arc::as_ref);
         let mut results = Vec::new();
         let mut runner = None;
         let slice_end = Instant::now() + SLICE_MAX;
@@ -252,7 +183,11 @@ impl Batcher {
                 read_set.read_ahead(&upcoming_keys).await;
             }
             let writes_before = read_set.write_count();
-            let error = match transaction.run(read_set, pool, &mut runner).await {
+            let result = match self.authorize_reads(transaction) {
+                Ok(()) => transaction.run(read_set, pool, &mut runner).await,
+                Err(error) => Err(TransactionError::Failed(error)),
+            };
+            let error = match result {
                 Ok(replies) => {
                     results.push(Ok(replies));
                     if Instant::now() > slice_end {
@@ -274,14 +209,5 @@ impl Batcher {
             break;
         }
         results
-    }
-
-    /// Dequeues one transaction per result, and sends it that result.
-    fn respond(&mut self, results: Vec<TransactionResult>) {
-        for (queued, result) in self.transactions.drain(..results.len()).zip(results) {
-            // Ignore a send error: the pipeline drops the receiver only when the process is
-            // exiting.
-            let _ = queued.reply_to.send(result);
-        }
     }
 }

@@ -1,7 +1,8 @@
 //! Command execution: pipelining, and optimistic concurrency control for scripts and `WATCH`.
 //!
 //! `pipeline` groups commands by hash tag, and sends plain commands to the store. A script becomes
-//! an optimistic `transaction` on a `read_set`, and `batch` commits several of these together.
+//! an optimistic `transaction` on a `read_set`, and `batch` commits several of these together. The
+//! `executor` takes its batches from the `queues` that the frontends of a machine share.
 //! `across_hash_tags` and `scan` implement the commands that span several hash tags.
 //!
 //! | type | meaning |
@@ -12,8 +13,10 @@
 //! | `KeyOperation` | An unconditional single-key step, which is sent to the first replica to run. |
 
 mod across_hash_tags;
-pub(super) mod batch;
+mod batch;
+pub(super) mod executor;
 pub(super) mod pipeline;
+pub(super) mod queues;
 mod read_set;
 pub(super) mod scan;
 pub(super) mod scripts;

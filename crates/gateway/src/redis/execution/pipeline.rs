@@ -16,7 +16,7 @@ use quorate_ring::NodeId;
 use tokio::time::Instant;
 
 use super::across_hash_tags;
-use super::batch::Executor;
+use super::executor::Executor;
 use super::scripts::{ScriptCall, script_keys};
 use super::transaction::{OptimisticTransaction, TransactionStep};
 use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES, YieldBudget};

@@ -1,8 +1,8 @@
 //! `SCAN`, `KEYS` and `DBSIZE`.
 //!
 //! A scan lists the partitions in order. Its cursor encodes a partition and, within a large
-//! partition, a hash of the last key listed. The frontend caches the keys of its latest cursors.
-//! Any other frontend can also continue the scan, by searching the partition for the key with that
+//! partition, a hash of the last key listed. A machine caches the keys of its latest cursors.
+//! Any other machine can also continue the scan, by searching the partition for the key with that
 //! hash. If the key was deleted, the scan restarts that partition.
 //!
 //! *Invariant:* a key that exists during the whole scan is returned, at least once.
@@ -30,19 +30,28 @@ const BITS: u32 = 52;
 const PAGE_KEYS: u32 = 1_000;
 /// The maximum number of partitions that one `SCAN` call lists.
 const PARTITIONS_MAX: usize = 32;
-/// The number of cursors that a frontend caches.
+/// The number of cursors that a machine caches.
 const CURSORS_MAX: usize = 256;
 
-/// A frontend's scan state.
+/// Maps the database and cursor of a machine's recent mid-partition scans to the last key listed.
 #[derive(Default)]
+pub(crate) struct ScanCursors(Mutex<VecDeque<((u16, u64), String)>>);
+
+/// A frontend's scan state.
 pub(crate) struct ScanCache {
     /// The number of partitions, which never changes.
     partitions: OnceCell<u16>,
-    /// Maps the database and cursor of recent mid-partition scans to the last key listed.
-    cursors: Mutex<VecDeque<((u16, u64), String)>>,
+    cursors: Arc<ScanCursors>,
 }
 
 impl ScanCache {
+    pub(crate) fn new(cursors: Arc<ScanCursors>) -> ScanCache {
+        ScanCache {
+            partitions: OnceCell::new(),
+            cursors,
+        }
+    }
+
     pub(crate) fn scanner<'a>(&'a self, caller: &'a Arc<ClientContext>) -> Scanner<'a> {
         Scanner {
             scans: self,
@@ -52,7 +61,10 @@ impl ScanCache {
 
     fn cursors(&self) -> MutexGuard<'_, VecDeque<((u16, u64), String)>> {
         // Nothing panics under this lock.
-        self.cursors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cursors
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -20,11 +20,14 @@ const CACHED_MAX: usize = 10_000;
 /// The maximum total size of a credential's cached scripts, in bytes.
 const CACHED_BYTES_MAX: usize = 8 << 20;
 
-/// A frontend's script caches and the process pool that runs the scripts.
+/// The script caches of a machine, keyed by credential name. Only valid credentials get an entry,
+/// which bounds the map.
+#[derive(Default)]
+pub(crate) struct ScriptCaches(Mutex<HashMap<Option<Arc<str>>, ScriptCache>>);
+
+/// The script caches, and the frontend's own process pool that runs the scripts.
 pub(crate) struct ScriptEngine {
-    /// The script caches, keyed by credential name. Only valid credentials get an entry, which
-    /// bounds the map.
-    caches: Mutex<HashMap<Option<Arc<str>>, ScriptCache>>,
+    caches: Arc<ScriptCaches>,
     /// The child processes in which scripts run.
     pub(super) pool: Pool,
 }
@@ -102,9 +105,9 @@ fn parse_script(text: &Bytes) -> Result<Script, Error> {
 }
 
 impl ScriptEngine {
-    pub(crate) fn new(settings: Settings) -> ScriptEngine {
+    pub(crate) fn new(settings: Settings, caches: Arc<ScriptCaches>) -> ScriptEngine {
         ScriptEngine {
-            caches: Mutex::default(),
+            caches,
             pool: Pool::new(settings),
         }
     }
@@ -116,23 +119,25 @@ impl ScriptEngine {
     ) -> T {
         // Nothing panics under this lock.
         let mut caches: MutexGuard<'_, _> =
-            self.caches.lock().unwrap_or_else(PoisonError::into_inner);
+            self.caches.0.lock().unwrap_or_else(PoisonError::into_inner);
         access(caches.entry(caller.credential.clone()).or_default())
     }
 
     fn cache_script(&self, caller: &ClientContext, script: &Script) {
-        self.with_cache(caller, |cache| {
+        // Free a full cache outside the lock, which the siblings need too.
+        let _evicted = self.with_cache(caller, |cache| {
             if cache.by_digest.contains_key(script.digest()) {
-                return;
+                return None;
             }
             let bytes = script.text().len();
-            if cache.by_digest.len() >= CACHED_MAX || cache.bytes + bytes > CACHED_BYTES_MAX {
-                *cache = ScriptCache::default();
-            }
+            let is_full =
+                cache.by_digest.len() >= CACHED_MAX || cache.bytes + bytes > CACHED_BYTES_MAX;
+            let evicted = is_full.then(|| std::mem::take(cache));
             cache.bytes += bytes;
             cache
                 .by_digest
                 .insert(script.digest().to_owned(), script.clone());
+            evicted
         });
     }
 

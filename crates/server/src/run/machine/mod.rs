@@ -21,6 +21,8 @@ mod tests;
 
 use std::sync::{Arc, Mutex};
 
+use quorate_gateway::SharedRedisState;
+
 use crate::observe::sibling_log::LogHistory;
 
 pub(crate) use acceptor::Acceptor;
@@ -34,4 +36,6 @@ pub(crate) use serving::{MachineQueues, serve_machine_addresses};
 pub(crate) struct Machine {
     /// What the siblings have logged.
     pub(crate) log_history: Arc<Mutex<LogHistory>>,
+    /// What the Redis frontends of the siblings share.
+    pub(crate) redis: SharedRedisState,
 }

@@ -1,0 +1,138 @@
+//! The Redis frontends of one machine behave like one server.
+
+use std::process::Command;
+use std::time::Duration;
+
+use quorate_tests::{Cluster, RedisClient, free_address, http, quorate, wait_until};
+use rustix::process::Resource;
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Starts one machine. Returns the Redis address of each node, so that a test can choose the node.
+fn start_machine(nodes: u16) -> (Cluster, Vec<String>) {
+    let count = nodes.to_string();
+    let mut cluster = Cluster::init_as(nodes, 0, &["--nodes-per-machine", &count]);
+    let file = cluster.client_config().with_file_name("machine-1.toml");
+    let mut config = std::fs::read_to_string(&file).unwrap();
+    let addresses: Vec<String> = (0..nodes).map(|_| free_address()).collect();
+    for (number, address) in (1..).zip(&addresses) {
+        let table = format!("[nodes.node-{number}]\n");
+        assert!(config.contains(&table), "{config}");
+        config = config.replace(&table, &format!("{table}redis_listen = \"{address}\"\n"));
+    }
+    std::fs::write(&file, config).unwrap();
+    // Without SIGXFSZ, a write beyond the file size limit fails as on a full disk.
+    let mut server = Command::new("sh");
+    server.args(["-c", r#"trap '' XFSZ; exec "$0" server --config "$1""#]);
+    cluster.start_node_as(1, server.arg(quorate()).arg(file));
+    (1..=nodes).for_each(|node| cluster.await_node(node));
+    for address in &addresses {
+        let mut client = RedisClient::connect(address);
+        assert!(wait_until(SOON, || client.call(&["SET", "a", "1"]) == "+OK"));
+    }
+    (cluster, addresses)
+}
+
+/// Waits until a frontend accepts connections, and its node is ready.
+fn await_frontend(address: &str) {
+    let ping = || RedisClient::try_connect(address, SOON)?.try_call(&["PING"]);
+    assert!(wait_until(SOON, || ping().is_ok_and(|reply| reply == "+PONG")));
+}
+
+/// Returns the number of gets and writes that the nodes have completed for clients.
+fn store_requests(cluster: &Cluster, nodes: u16) -> u64 {
+    let mut total = 0;
+    for node in 1..=nodes {
+        let url = format!("{}/metrics", cluster.origin(node));
+        let mut response = http().get(url).call().unwrap();
+        for line in response.body_mut().read_to_string().unwrap().lines() {
+            if line.starts_with("quorate_requests_total{") {
+                total += line.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+            }
+        }
+    }
+    total
+}
+
+#[test]
+#[ignore = "slow"]
+fn scripts_on_a_hot_key_share_their_store_requests() {
+    const NODES: u16 = 16;
+    const CLIENTS: usize = 32;
+    const CALLS: usize = 50;
+    let (cluster, addresses) = start_machine(NODES);
+    let script = "return redis.call('incr', KEYS[1])";
+    let digest = RedisClient::connect(&addresses[0]).call(&["SCRIPT", "LOAD", script]);
+    let before = store_requests(&cluster, NODES);
+    let increment = |address: &String| -> Vec<String> {
+        let mut client = RedisClient::connect(address);
+        let call = |_| client.call(&["EVALSHA", &digest, "1", "hot"]);
+        (0..CALLS).map(call).collect()
+    };
+    let mut replies: Vec<String> = std::thread::scope(|scope| {
+        let clients: Vec<_> = (addresses.iter().cycle().take(CLIENTS))
+            .map(|address| scope.spawn(|| increment(address)))
+            .collect();
+        let replies = clients.into_iter().map(|client| client.join().unwrap());
+        replies.flatten().collect()
+    });
+    let requests = store_requests(&cluster, NODES) - before;
+
+    replies.sort_by_key(|reply| reply[1..].parse::<usize>().expect(reply));
+    let expected: Vec<String> = (1..=CLIENTS * CALLS).map(|n| format!(":{n}")).collect();
+    assert_eq!(replies, expected);
+    let per_script = requests as f64 / replies.len() as f64;
+    println!("{per_script:.2} store requests per script");
+    assert!(per_script <= 0.3, "{per_script}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn scripts_and_subscriber_counts_survive_node_restarts() {
+    let (mut cluster, addresses) = start_machine(3);
+    let connect = |node: usize| RedisClient::connect(&addresses[node - 1]);
+    let subscribe = |node: usize, command: &str, name: &str| {
+        let mut client = connect(node);
+        let reply = client.call(&[command, name]);
+        assert_eq!(reply, format!("*3 {command} {name} :1"));
+        client
+    };
+    let digest = connect(1).call(&["SCRIPT", "LOAD", "return 7"]);
+    let mut first = subscribe(1, "subscribe", "news");
+    let mut second = subscribe(2, "subscribe", "news");
+    let mut third = subscribe(3, "psubscribe", "n*");
+    for node in 1..=3 {
+        assert_eq!(connect(node).call(&["PUBLISH", "news", "a"]), ":3");
+        assert_eq!(second.reply(), "*3 message news a");
+    }
+
+    // Each node restarts inside the process once its disk has failed and works again.
+    cluster.node(1).limit_files(1 << 20);
+    let value = "x".repeat(2 << 20);
+    let mut key = 0;
+    let have_all_failed = || {
+        key += 1;
+        connect(1).call(&["SET", &key.to_string(), &value]);
+        let log = cluster.node(1).log();
+        (1..=3).all(|node| log.contains(&format!("the database reopens node=\"node-{node}\"")))
+    };
+    assert!(wait_until(SOON, have_all_failed));
+    cluster.node(1).limit(Resource::Fsize, None);
+    for subscriber in [&mut first, &mut second, &mut third] {
+        subscriber.wait_for_close();
+    }
+    for address in &addresses {
+        await_frontend(address);
+    }
+    // A frontend may disconnect its subscribers once more, when it notices a sibling's restart.
+    let has_counted_both = |node| {
+        let _subscribers = [1, 2].map(|node| subscribe(node, "subscribe", "sports"));
+        let mut client = connect(node);
+        client.call(&["PUBLISH", "sports", "b"]) == ":2"
+            && client.call(&["PUBSUB", "NUMSUB", "sports"]) == "*2 sports :2"
+    };
+    for node in 1..=3 {
+        assert_eq!(connect(node).call(&["EVALSHA", &digest, "0"]), ":7");
+        assert!(wait_until(SOON, || has_counted_both(node)));
+    }
+}
