@@ -8,8 +8,8 @@ use rustix::process::Resource;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Starts one machine. Returns the Redis address of each node, so that a test can choose the node.
-fn start_machine(nodes: u16) -> (Cluster, Vec<String>) {
+/// Starts one machine. Returns its Redis address, and that of each node.
+fn start_machine(nodes: u16) -> (Cluster, String, Vec<String>) {
     let count = nodes.to_string();
     let mut cluster = Cluster::init_as(nodes, 0, &["--nodes-per-machine", &count]);
     let file = cluster.client_config().with_file_name("machine-1.toml");
@@ -20,6 +20,8 @@ fn start_machine(nodes: u16) -> (Cluster, Vec<String>) {
         assert!(config.contains(&table), "{config}");
         config = config.replace(&table, &format!("{table}redis_listen = \"{address}\"\n"));
     }
+    let machine = free_address();
+    let config = format!("machine_redis_listen = \"{machine}\"\n{config}");
     std::fs::write(&file, config).unwrap();
     // Without SIGXFSZ, a write beyond the file size limit fails as on a full disk.
     let mut server = Command::new("sh");
@@ -30,7 +32,7 @@ fn start_machine(nodes: u16) -> (Cluster, Vec<String>) {
         let mut client = RedisClient::connect(address);
         assert!(wait_until(SOON, || client.call(&["SET", "a", "1"]) == "+OK"));
     }
-    (cluster, addresses)
+    (cluster, machine, addresses)
 }
 
 /// Waits until a frontend accepts connections, and its node is ready.
@@ -60,20 +62,23 @@ fn scripts_on_a_hot_key_share_their_store_requests() {
     const NODES: u16 = 16;
     const CLIENTS: usize = 32;
     const CALLS: usize = 50;
-    let (cluster, addresses) = start_machine(NODES);
+    let (cluster, machine, addresses) = start_machine(NODES);
     let script = "return redis.call('incr', KEYS[1])";
-    let digest = RedisClient::connect(&addresses[0]).call(&["SCRIPT", "LOAD", script]);
+    let mut clients: Vec<_> = (0..CLIENTS)
+        .map(|_| RedisClient::connect(&machine))
+        .collect();
+    let digest = clients[0].call(&["SCRIPT", "LOAD", script]);
     let before = store_requests(&cluster, NODES);
-    let increment = |address: &String| -> Vec<String> {
-        let mut client = RedisClient::connect(address);
+    let increment = |client: &mut RedisClient| -> Vec<String> {
         let call = |_| client.call(&["EVALSHA", &digest, "1", "hot"]);
         (0..CALLS).map(call).collect()
     };
     let mut replies: Vec<String> = std::thread::scope(|scope| {
-        let clients: Vec<_> = (addresses.iter().cycle().take(CLIENTS))
-            .map(|address| scope.spawn(|| increment(address)))
+        let threads: Vec<_> = clients
+            .iter_mut()
+            .map(|client| scope.spawn(|| increment(client)))
             .collect();
-        let replies = clients.into_iter().map(|client| client.join().unwrap());
+        let replies = threads.into_iter().map(|thread| thread.join().unwrap());
         replies.flatten().collect()
     });
     let requests = store_requests(&cluster, NODES) - before;
@@ -84,12 +89,26 @@ fn scripts_on_a_hot_key_share_their_store_requests() {
     let per_script = requests as f64 / replies.len() as f64;
     println!("{per_script:.2} store requests per script");
     assert!(per_script <= 0.3, "{per_script}");
+
+    // `INFO` has the totals of the address at which it is called.
+    let scripts_at = |address: &String| {
+        let info = RedisClient::connect(address).call(&["INFO", "commandstats"]);
+        let calls = info.split_once("cmdstat_evalsha:calls=");
+        calls.map_or(0, |(_, rest)| {
+            rest.split(',').next().unwrap().parse().unwrap()
+        })
+    };
+    let per_node: Vec<usize> = addresses.iter().map(scripts_at).collect();
+    println!("scripts per node: {per_node:?}");
+    assert_eq!(scripts_at(&machine), replies.len());
+    assert_eq!(per_node.iter().sum::<usize>(), replies.len());
+    assert!(!per_node.contains(&replies.len()), "{per_node:?}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn scripts_and_subscriber_counts_survive_node_restarts() {
-    let (mut cluster, addresses) = start_machine(3);
+    let (mut cluster, _, addresses) = start_machine(3);
     let connect = |node: usize| RedisClient::connect(&addresses[node - 1]);
     let subscribe = |node: usize, command: &str, name: &str| {
         let mut client = connect(node);

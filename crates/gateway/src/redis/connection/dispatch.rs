@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::frontend::Frontend;
+use super::frontend::{Frontend, ServedAddress};
 use super::inbox::ReceiveBuffer;
 use super::info::info;
 use super::multi::{MultiQueue, needs_earlier_commands};
@@ -46,8 +46,7 @@ pub(super) struct Connection {
     session: Session,
     client: ClientAddress,
     address: SocketAddr,
-    /// The port to which the client has connected.
-    tcp_port: u16,
+    local: ServedAddress,
     slot: Arc<OpenConnection>,
     /// The commands queued since `MULTI`.
     multi: Option<MultiQueue>,
@@ -102,7 +101,7 @@ impl Connection {
         frontend: Arc<Frontend>,
         client: ClientAddress,
         address: SocketAddr,
-        tcp_port: u16,
+        local: ServedAddress,
         slot: Arc<OpenConnection>,
     ) -> Connection {
         Connection {
@@ -110,7 +109,7 @@ impl Connection {
             frontend,
             client,
             address,
-            tcp_port,
+            local,
             slot,
             multi: None,
             publish_node: None,
@@ -535,11 +534,12 @@ impl Connection {
                     .await
             }
             P::Info => {
+                let stats = frontend.stats_at(self.local);
                 let text = info(
-                    &frontend.context.stats,
+                    &stats,
                     &frontend.key_counts,
                     &caller.backend,
-                    self.tcp_port,
+                    self.local.port,
                     arguments.rest(),
                 );
                 Ok(Reply::bulk(text.await))

@@ -2,8 +2,8 @@
 //! machine share.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::info::KeyCounts;
 use crate::redis::execution::executor::Executor;
@@ -11,6 +11,7 @@ use crate::redis::execution::queues::TransactionQueues;
 use crate::redis::execution::scan::{ScanCache, ScanCursors};
 use crate::redis::execution::scripts::{ScriptCaches, ScriptEngine};
 use crate::redis::pubsub::channels::{ChannelRegistry, MachineChannels};
+use crate::redis::stats::RedisStats;
 use crate::redis::store::context::StoreContext;
 use crate::shared::backend::Backend;
 use crate::shared::notify::new_cluster_client;
@@ -27,6 +28,7 @@ pub struct SharedRedisState {
     channels: Arc<MachineChannels>,
     cursors: Arc<ScanCursors>,
     key_counts: Arc<KeyCounts>,
+    stats: Arc<Mutex<Vec<Weak<RedisStats>>>>,
     last_id: Arc<AtomicI64>,
 }
 
@@ -35,12 +37,28 @@ impl SharedRedisState {
     fn new_id(&self) -> i64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
+
+    /// Returns the statistics of the running frontends.
+    fn stats(&self) -> MutexGuard<'_, Vec<Weak<RedisStats>>> {
+        // Nothing panics under this lock.
+        let mut all = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|stats| stats.strong_count() > 0);
+        all
+    }
 }
 
 impl fmt::Debug for SharedRedisState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SharedRedisState").finish_non_exhaustive()
     }
+}
+
+/// The address to which a client has connected.
+#[derive(Clone, Copy)]
+pub(super) struct ServedAddress {
+    pub(super) port: u16,
+    /// Whether all nodes of the machine share the address.
+    pub(super) is_machine_address: bool,
 }
 
 /// State shared by a frontend's connections.
@@ -68,6 +86,7 @@ impl Frontend {
         let scripts = ScriptEngine::new(settings, Arc::clone(&shared.scripts));
         let executor = Executor::new(scripts, shared.new_id(), Arc::clone(&shared.queues));
         let cluster = new_cluster_client(&backend);
+        shared.stats().push(Arc::downgrade(&context.stats));
         Frontend {
             channels: ChannelRegistry::new(cluster, &context.limits, &shared.channels),
             executor: Arc::new(executor),
@@ -78,6 +97,19 @@ impl Frontend {
             backend,
             context: Arc::new(context),
             shared,
+        }
+    }
+
+    /// Returns the statistics of all frontends that serve an address.
+    pub(super) fn stats_at(&self, address: ServedAddress) -> Vec<Arc<RedisStats>> {
+        if address.is_machine_address {
+            self.shared
+                .stats()
+                .iter()
+                .filter_map(Weak::upgrade)
+                .collect()
+        } else {
+            vec![Arc::clone(&self.context.stats)]
         }
     }
 

@@ -5,8 +5,9 @@
 //! the line format requires them.
 
 use std::fmt::Write as _;
+use std::iter::Sum;
 use std::process;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -33,12 +34,13 @@ const PAUSE_FACTOR: u32 = 19;
 /// A key count whose scan started longer ago than this is neither reported nor resumed.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
-/// Builds the `INFO` reply for the requested sections.
+/// Builds the `INFO` reply for the requested sections. Adds up the `stats` of all frontends at the
+/// client's address, because monitoring tools reach another one with each connection.
 ///
-/// The frontend's totals are visible to every client. `Commandstats` requires the `metrics` role,
-/// and each `Keyspace` line requires the `read` role for its bucket.
+/// The totals are visible to every client. `Commandstats` requires the `metrics` role, and
+/// each `Keyspace` line requires the `read` role for its bucket.
 pub(super) async fn info(
-    stats: &RedisStats,
+    stats: &[Arc<RedisStats>],
     key_counts: &KeyCounts,
     backend: &RestrictedBackend,
     tcp_port: u16,
@@ -63,7 +65,7 @@ pub(super) async fn info(
     }
     if is_requested("clients") {
         // Blocking commands such as `BLPOP` are not supported.
-        let open = stats.connections().open();
+        let open = total(stats, |stats| stats.connections().open());
         let lines = format!("connected_clients:{open}\nblocked_clients:0\n");
         add_section("Clients", &lines);
     }
@@ -97,9 +99,14 @@ pub(super) async fn info(
     text
 }
 
-fn format_server_section(stats: &RedisStats, tcp_port: u16) -> String {
+fn total<T: Sum>(stats: &[Arc<RedisStats>], count: impl Fn(&RedisStats) -> T) -> T {
+    stats.iter().map(|stats| count(stats)).sum()
+}
+
+fn format_server_section(stats: &[Arc<RedisStats>], tcp_port: u16) -> String {
     let pid = process::id();
-    let seconds = stats.uptime().as_secs();
+    let uptime = stats.iter().map(|stats| stats.uptime()).max();
+    let seconds = uptime.unwrap_or_default().as_secs();
     format!(
         "redis_version:{REDIS_VERSION}\nredis_mode:standalone\nserver_name:quorate\n\
          quorate_version:{}\nos:{}\narch_bits:{}\nprocess_id:{pid}\n\
@@ -128,22 +135,34 @@ fn resident_bytes() -> Option<u64> {
     Some(kibibytes << 10)
 }
 
-fn format_stats_section(stats: &RedisStats) -> String {
+fn format_stats_section(stats: &[Arc<RedisStats>]) -> String {
     let mut processed = 0;
     let mut errors = 0;
-    for entry in stats.commands() {
+    for entry in stats.iter().flat_map(|stats| stats.commands()) {
         processed += entry.count;
         errors += entry.count * u64::from(entry.outcome != Outcome::Ok);
     }
     let fields = [
-        ("total_connections_received", stats.connections().accepted()),
+        (
+            "total_connections_received",
+            total(stats, |stats| stats.connections().accepted()),
+        ),
         ("total_commands_processed", processed),
-        ("total_net_input_bytes", stats.received_bytes()),
-        ("total_net_output_bytes", stats.sent_bytes()),
-        ("rejected_connections", stats.connections().rejected()),
+        (
+            "total_net_input_bytes",
+            total(stats, RedisStats::received_bytes),
+        ),
+        (
+            "total_net_output_bytes",
+            total(stats, RedisStats::sent_bytes),
+        ),
+        (
+            "rejected_connections",
+            total(stats, |stats| stats.connections().rejected()),
+        ),
         ("evicted_keys", 0),
-        ("keyspace_hits", stats.hits()),
-        ("keyspace_misses", stats.misses()),
+        ("keyspace_hits", total(stats, RedisStats::hits)),
+        ("keyspace_misses", total(stats, RedisStats::misses)),
         ("total_error_replies", errors),
     ];
     let lines = fields.map(|(name, number)| format!("{name}:{number}\n"));
@@ -152,9 +171,11 @@ fn format_stats_section(stats: &RedisStats) -> String {
 
 /// As in Redis, `calls` includes failed commands but not those rejected before they ran. The
 /// frontend does not measure command durations.
-fn format_commandstats_section(stats: &RedisStats) -> String {
+fn format_commandstats_section(stats: &[Arc<RedisStats>]) -> String {
     let mut lines = String::new();
-    for counts in stats.commands().chunk_by(|a, b| a.name == b.name) {
+    let mut commands: Vec<_> = stats.iter().flat_map(|stats| stats.commands()).collect();
+    commands.sort_unstable();
+    for counts in commands.chunk_by(|a, b| a.name == b.name) {
         let mut done = 0;
         let mut rejected = 0;
         let mut failed = 0;

@@ -8,7 +8,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
 use super::dispatch::Connection;
-use super::frontend::{Frontend, SharedRedisState};
+use super::frontend::{Frontend, ServedAddress, SharedRedisState};
 use crate::redis::stats::RedisStats;
 use crate::redis::store::context::StoreContext;
 use crate::shared::access::AccessRules;
@@ -63,12 +63,16 @@ impl RedisFrontend {
         shutdown: impl Future<Output = ()>,
     ) {
         let (closing_sender, closing) = tokio::sync::watch::channel(false);
+        let local = ServedAddress {
+            port: listener.local_addr().map_or(0, |address| address.port()),
+            is_machine_address: listener.is_machine_address(),
+        };
         let connect = |stream, client, slot: Arc<OpenConnection>| {
             let frontend = Arc::clone(&self.frontend);
             let tls = tls.clone();
             let closing = closing.clone();
             Arc::clone(&slot).serve(stream, move |stream| {
-                serve_connection(frontend, stream, tls, client, slot, closing)
+                serve_connection(frontend, stream, tls, client, local, slot, closing)
             })
         };
         let too_many = tls.is_none().then_some(TOO_MANY);
@@ -101,10 +105,11 @@ async fn serve_connection(
     stream: TcpStream,
     tls: Option<Arc<ServerTls>>,
     client: ClientAddress,
+    local: ServedAddress,
     slot: Arc<OpenConnection>,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {
-    let (Ok(address), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
+    let Ok(address) = stream.peer_addr() else {
         // The client has reset the connection.
         return;
     };
@@ -114,7 +119,7 @@ async fn serve_connection(
     }
     let limits = &frontend.context.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
-    let connection = Connection::new(frontend, client, address, local.port(), slot);
+    let connection = Connection::new(frontend, client, address, local, slot);
     let served = match tls {
         None => connection.serve(stream, closing).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
