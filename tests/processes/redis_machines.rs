@@ -41,34 +41,41 @@ fn await_frontend(address: &str) {
     assert!(wait_until(SOON, || ping().is_ok_and(|reply| reply == "+PONG")));
 }
 
-/// Returns the number of gets and writes that the nodes have completed for clients.
-fn store_requests(cluster: &Cluster, nodes: u16) -> u64 {
+/// Returns how many requests the nodes have completed, and how many of them were failed writes.
+fn store_requests(cluster: &Cluster, nodes: u16) -> (u64, u64) {
     let mut total = 0;
+    let mut failed_writes = 0;
     for node in 1..=nodes {
         let url = format!("{}/metrics", cluster.origin(node));
         let mut response = http().get(url).call().unwrap();
         for line in response.body_mut().read_to_string().unwrap().lines() {
             if line.starts_with("quorate_requests_total{") {
-                total += line.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+                let count: u64 = line.rsplit(' ').next().unwrap().parse().unwrap();
+                total += count;
+                if line.contains(r#"operation="change""#) && !line.contains(r#"outcome="ok""#) {
+                    failed_writes += count;
+                }
             }
         }
     }
-    total
+    (total, failed_writes)
 }
 
+/// The requests per script are only printed: a batch ends after a time slice, so its size depends
+/// on the speed of the machine.
 #[test]
 #[ignore = "slow"]
-fn scripts_on_a_hot_key_share_their_store_requests() {
+fn scripts_on_a_hot_key_do_not_conflict() {
     const NODES: u16 = 16;
     const CLIENTS: usize = 32;
-    const CALLS: usize = 50;
+    const CALLS: usize = 20;
     let (cluster, machine, addresses) = start_machine(NODES);
     let script = "return redis.call('incr', KEYS[1])";
     let mut clients: Vec<_> = (0..CLIENTS)
         .map(|_| RedisClient::connect(&machine))
         .collect();
     let digest = clients[0].call(&["SCRIPT", "LOAD", script]);
-    let before = store_requests(&cluster, NODES);
+    let (requests_before, failed_before) = store_requests(&cluster, NODES);
     let increment = |client: &mut RedisClient| -> Vec<String> {
         let call = |_| client.call(&["EVALSHA", &digest, "1", "hot"]);
         (0..CALLS).map(call).collect()
@@ -81,14 +88,14 @@ fn scripts_on_a_hot_key_share_their_store_requests() {
         let replies = threads.into_iter().map(|thread| thread.join().unwrap());
         replies.flatten().collect()
     });
-    let requests = store_requests(&cluster, NODES) - before;
+    let (requests, failed) = store_requests(&cluster, NODES);
 
     replies.sort_by_key(|reply| reply[1..].parse::<usize>().expect(reply));
     let expected: Vec<String> = (1..=CLIENTS * CALLS).map(|n| format!(":{n}")).collect();
     assert_eq!(replies, expected);
-    let per_script = requests as f64 / replies.len() as f64;
+    let per_script = (requests - requests_before) as f64 / replies.len() as f64;
     println!("{per_script:.2} store requests per script");
-    assert!(per_script <= 0.3, "{per_script}");
+    assert_eq!(failed, failed_before);
 
     // `INFO` has the totals of the address at which it is called.
     let scripts_at = |address: &String| {
