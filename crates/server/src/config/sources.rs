@@ -79,8 +79,13 @@ pub(super) fn load_text(
 ) -> Result<Vec<NodeConfig>, ConfigError> {
     let env: Vec<(String, String)> = env.into_iter().collect();
     let mut nodes = from_text(path, text)?;
+    let mut overridden = Settings::new();
+    override_settings(&mut overridden, env.clone(), overrides)?;
+    if nodes.len() > 1 {
+        assign_addresses_to_machine(&mut overridden);
+    }
     for settings in &mut nodes {
-        override_settings(settings, env.clone(), overrides.clone())?;
+        settings.extend(overridden.clone());
     }
     check_unique_settings(&nodes)?;
     let test_interval = test_interval(&env)?;
@@ -98,6 +103,31 @@ pub(super) fn load_text(
         })
     });
     nodes.collect()
+}
+
+/// Turns overrides of a node's client addresses into the corresponding machine addresses.
+///
+/// An override applies to all nodes of the process, which cannot each bind the same address. This
+/// way, one container environment serves any number of nodes, and contains no variable that version
+/// 0.2 rejects.
+fn assign_addresses_to_machine(overrides: &mut Settings) {
+    for (node_key, machine_key) in [
+        ("http_listen", "machine_http_listen"),
+        ("admin_listen", "machine_admin_listen"),
+        ("redis_listen", "machine_redis_listen"),
+    ] {
+        if overrides.contains_key(machine_key) {
+            continue;
+        }
+        let Some(setting) = overrides.remove(node_key) else {
+            continue;
+        };
+        // Disabling a frontend also closes the nodes' own ports.
+        if setting.text == "none" {
+            overrides.insert(node_key, setting.clone());
+        }
+        overrides.insert(machine_key, setting);
+    }
 }
 
 fn test_interval(env: &[(String, String)]) -> Result<Option<Duration>, ConfigError> {

@@ -123,6 +123,49 @@ fn a_file_may_have_all_nodes_of_a_machine() {
 }
 
 #[test]
+fn address_overrides_for_several_nodes_set_the_machine_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = InitOptions {
+        nodes: 2,
+        nodes_per_machine: 2,
+        ..InitOptions::default()
+    };
+    let report = quorate_server::init(&dir.path().join("c"), &options).unwrap();
+    let file = &report.nodes[0].config;
+    let env = owned(&[
+        ("QUORATE_HTTP_LISTEN", "[::]:8080"),
+        ("QUORATE_REDIS_LISTEN", "[::]:6379"),
+        ("QUORATE_HTTP_INSECURE", "true"),
+    ]);
+    let load = |flags: SettingPairs<'_>| NodeConfig::load_all(file, env.clone(), owned(flags));
+    for (node, files) in load(&[]).unwrap().iter().zip(&report.nodes) {
+        assert_eq!(node.machine.http, "[::]:8080".parse().ok());
+        assert_eq!(node.machine.admin, "127.0.0.1:9080".parse().ok());
+        assert_eq!(node.machine.redis, "[::]:6379".parse().ok());
+        assert_eq!(node.frontends.listen.to_string(), files.http);
+        assert_eq!(node.frontends.redis_listen, None);
+    }
+    let nodes = load(&[("admin_listen", "[::]:9000")]).unwrap();
+    assert_eq!(nodes[0].machine.admin, "[::]:9000".parse().ok());
+
+    // Neither of two competing addresses is ignored.
+    let error = load(&[("machine_http_listen", "[::]:80")]).unwrap_err();
+    says(
+        &error.to_string(),
+        &["QUORATE_HTTP_LISTEN", "unique per node"],
+    );
+
+    edit(
+        file,
+        "[nodes.node-1]",
+        "[nodes.node-1]\nredis_listen = \"[::]:6380\"",
+    );
+    let nodes = load(&[("redis_listen", "none")]).unwrap();
+    assert_eq!(nodes[0].machine.redis, None);
+    assert_eq!(nodes[0].frontends.redis_listen, None);
+}
+
+#[test]
 fn different_secrets_have_different_ids() {
     let (dir, report) = made(2);
     let shown = |config: &NodeConfig| {
