@@ -9,7 +9,7 @@ use std::process::Command;
 
 use quorate_tests::changes::{apply, is_done};
 use quorate_tests::checker::BOUND;
-use quorate_tests::{Cluster, Process, http, quorate_command, run, wait_until};
+use quorate_tests::{Cluster, Process, free_address, http, quorate_command, run, wait_until};
 
 /// The directory with the node's files, which `quorate prepare` creates.
 fn files(cluster: &Cluster, node: u16) -> PathBuf {
@@ -38,9 +38,31 @@ fn start(cluster: &mut Cluster, node: u16) {
     cluster.start_node_as(node, &mut server);
 }
 
+/// Copies the files that the Secret contains, and creates an empty volume per pod.
+fn create_secret_and_volumes(cluster: &Cluster, pods: u16) {
+    let made = cluster.dir().join("cluster");
+    let secret = cluster.dir().join("secret");
+    fs::create_dir(&secret).expect("a directory");
+    for file in [
+        "layout.json",
+        "ca/ca.pem",
+        "ca/ca.key",
+        "ca/ca.conf",
+        "ca/secret",
+    ] {
+        let name = file.rsplit('/').next().expect("a name");
+        fs::copy(made.join(file), secret.join(name)).expect("a copy");
+    }
+    for pod in 1..=pods {
+        fs::create_dir(cluster.dir().join(format!("volume-{pod}"))).expect("a directory");
+    }
+}
+
 /// The names of the nodes in the current layout.
 fn members(cluster: &Cluster) -> Vec<String> {
-    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]).json();
+    let plan = cluster
+        .ok(&["cluster", "plan", "--nodes", "-o", "json"])
+        .json();
     let nodes = plan["nodes"].as_array().expect("a list of nodes");
     let names = nodes.iter().map(|node| node["name"].as_str());
     names.map(|name| name.expect("a name").to_owned()).collect()
@@ -55,23 +77,7 @@ fn is_at_rest(cluster: &Cluster) -> bool {
 #[ignore = "slow"]
 fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     let mut cluster = Cluster::init_with_capacity(3, 2);
-    // The contents of the Secret.
-    let made = cluster.dir().join("cluster");
-    let secret = cluster.dir().join("secret");
-    fs::create_dir(&secret).expect("a directory");
-    for file in [
-        "layout.json",
-        "ca/ca.pem",
-        "ca/ca.key",
-        "ca/ca.conf",
-        "ca/secret",
-    ] {
-        let name = file.rsplit('/').next().expect("a name");
-        fs::copy(made.join(file), secret.join(name)).expect("a copy");
-    }
-    for node in 1..=5 {
-        fs::create_dir(cluster.dir().join(format!("volume-{node}"))).expect("a directory");
-    }
+    create_secret_and_volumes(&cluster, 5);
     for node in 1..=3 {
         let _ = run(&mut prepare(&cluster, node)).expect(0);
         start(&mut cluster, node);
@@ -129,6 +135,78 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     let url = cluster.url(5, "b", "key") + "?r=all";
     let found = http().get(&url).call().expect("a response");
     assert_eq!(found.into_body().read_to_string().expect("a text"), "value");
+}
+
+/// Starts a pod with several nodes, and returns the address that stands for its port 8080.
+fn start_machine(cluster: &mut Cluster, pod: u16) -> String {
+    let address = free_address();
+    let config = files(cluster, pod).join(format!("node-{pod}.toml"));
+    let mut server = quorate_command();
+    server.args(["server", "--config"]).arg(config);
+    cluster.start_node_as(pod, server.env("QUORATE_HTTP_LISTEN", &address));
+    address
+}
+
+/// Waits for the readiness probe of a pod.
+fn await_pod(address: &str) {
+    let probe = format!("http://{address}/readyz?all");
+    assert!(wait_until(BOUND, || {
+        let response = http().get(&probe).call();
+        response.is_ok_and(|response| response.status() == 200)
+    }));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pod_with_several_nodes_joins_as_one_machine_and_survives_a_lost_volume() {
+    let mut cluster = Cluster::init_as(6, 2, &["--nodes-per-machine", "2"]);
+    create_secret_and_volumes(&cluster, 4);
+    let mut addresses = Vec::new();
+    for pod in 1..=3 {
+        let _ = run(&mut prepare(&cluster, pod)).expect(0);
+        addresses.push(start_machine(&mut cluster, pod));
+    }
+    let mut found = quorate_command();
+    found
+        .args(["create-cluster", "--config"])
+        .arg(files(&cluster, 1).join("node-1.toml"))
+        .env("QUORATE_HTTP_LISTEN", &addresses[0]);
+    let _ = run(&mut found).expect(0);
+    for address in &addresses {
+        await_pod(address);
+    }
+    cluster.ok(&["put", "b", "key", "value"]);
+
+    let start_with_empty_volume = |cluster: &mut Cluster, pod| {
+        let _ = run(&mut prepare(cluster, pod)).expect(0);
+        let address = start_machine(cluster, pod);
+        await_pod(&address);
+        assert!(wait_until(BOUND, || is_at_rest(cluster)));
+        let url = format!("http://{address}/v1/buckets/b/keys/key");
+        let found = http().get(&url).call().expect("a response");
+        assert_eq!(found.into_body().read_to_string().expect("a text"), "value");
+    };
+    let lose_volume = |cluster: &mut Cluster, pod| {
+        cluster.kill_node(pod);
+        fs::remove_dir_all(files(cluster, pod)).expect("the files are removed");
+    };
+    let all: Vec<String> = (1..=8).map(|id| format!("node-{id}")).collect();
+    start_with_empty_volume(&mut cluster, 4);
+    assert_eq!(members(&cluster), all);
+
+    // A node that has left alone returns with a new certificate, in its machine's current zone.
+    cluster.ok(&["cluster", "relocate", "node-7", "--zone", "other"]);
+    cluster.ok(&["cluster", "leave", "node-8"]);
+    let version = apply(&cluster);
+    assert_eq!(version, 3, "the pod joined with one layout change");
+    assert!(wait_until(BOUND, || is_done(&cluster, version)));
+    lose_volume(&mut cluster, 4);
+    start_with_empty_volume(&mut cluster, 4);
+    assert_eq!(members(&cluster), all);
+
+    lose_volume(&mut cluster, 2);
+    start_with_empty_volume(&mut cluster, 2);
+    assert_eq!(members(&cluster), all);
 }
 
 /// A copy of the files of `quorate init` contains the founding marker, but it is invalid there.

@@ -52,19 +52,34 @@ pub(crate) async fn query(client: &Client, identity: &Identity) -> Result<u64, F
     })
 }
 
-/// Like [`for_node`], for a node that is about to join. Fails while its removal is still in
-/// progress.
-pub(crate) async fn for_joining_node(
+/// Like [`current`], for several nodes.
+pub(crate) async fn current_for_nodes(
     authority: &CertificateAuthority,
     addresses: &[String],
-    node: NodeId,
-) -> Result<u64, Failure> {
+    nodes: &[NodeSpec],
+) -> Result<Vec<u64>, Failure> {
     let client = connect(authority, addresses).await?;
-    let known = client.layouts().await.map_err(Failure::new)?;
-    if known.live.node(node).is_some() && known.live.newest().node(node).is_none() {
-        return Err(Failure::new("node removal is still in progress"));
+    let revoked = client.latest_revocations().await.map_err(Failure::new)?;
+    Ok(nodes.iter().map(|node| revoked.node(node.id)).collect())
+}
+
+/// Like [`for_node`], for nodes that are about to join. Fails while the removal of one is still in
+/// progress.
+pub(crate) async fn for_joining_nodes(
+    authority: &CertificateAuthority,
+    addresses: &[String],
+    nodes: &[NodeSpec],
+) -> Result<Vec<u64>, Failure> {
+    let client = connect(authority, addresses).await?;
+    let live = client.layouts().await.map_err(Failure::new)?.live;
+    let mut generations = Vec::new();
+    for node in nodes {
+        if live.node(node.id).is_some() && live.newest().node(node.id).is_none() {
+            return Err(Failure::new("node removal is still in progress"));
+        }
+        generations.push(for_node(&client, node.id, None).await?);
     }
-    for_node(&client, node, None).await
+    Ok(generations)
 }
 
 /// Returns the generation for a node's new certificate. A former member's previous generation is

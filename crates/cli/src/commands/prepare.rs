@@ -1,4 +1,4 @@
-//! `quorate prepare`: creates a containerized node's files, and adds the node to the layout.
+//! `quorate prepare`: creates the files of a container's nodes, and adds the nodes to the layout.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,27 +16,29 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// The delay between attempts to add the node to the layout.
+/// The delay between attempts to add the nodes to the layout.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Provision a containerized node and add it to the cluster
+/// Provision a container's nodes and add them to the cluster
 ///
 /// Run this before `quorate server`, in a separate container because it needs the CA key. Writes
-/// NAME.toml and related files to DIR. If the node is not in the initial layout, waits until a
-/// layout change is possible and applies the join. Start the node immediately afterwards.
+/// NAME.toml and related files to DIR, for as many nodes as each machine in layout.json has. If the
+/// nodes are not in that layout, waits until a layout change is possible and applies the join.
+/// Start the server immediately afterwards.
 ///
-/// If DIR exists, the command updates the node's trusted CAs, and renews the node's certificate if
-/// renewal is due or the certificate was signed by a previous CA.
+/// If DIR exists, the command updates the nodes' trusted CAs, and renews each certificate whose
+/// renewal is due or that was signed by a previous CA.
 #[derive(clap::Args)]
 pub(crate) struct PrepareArgs {
     /// Cluster directory created by `quorate init`, or a copy containing layout.json, ca/ca.pem,
     /// ca/ca.key, ca/ca.conf and ca/secret
     cluster: PathBuf,
 
-    /// Directory for the node's files and data
+    /// Directory for the nodes' files and data
     dir: PathBuf,
 
-    /// Node name; the numeric suffix is the node id, such as 4 for node-4
+    /// Container name, such as node-4. The numeric suffix is the node id, or the machine number if
+    /// machines have several nodes
     #[arg(long)]
     name: String,
 
@@ -44,7 +46,7 @@ pub(crate) struct PrepareArgs {
     #[arg(long)]
     host: String,
 
-    /// Zone (failure domain) for a joining node [default: the node name]
+    /// Zone (failure domain) for joining nodes [default: the node or machine name]
     #[arg(long)]
     zone: Option<String>,
 
@@ -77,7 +79,7 @@ impl PrepareArgs {
         }
     }
 
-    /// Creates the node's files or renews its certificate. Returns a description of the outcome.
+    /// Creates the nodes' files or renews their certificates. Returns a description of the outcome.
     async fn create_or_renew(
         &self,
         container: &Container,
@@ -97,7 +99,7 @@ impl PrepareArgs {
         Ok(state)
     }
 
-    /// Creates `dir` atomically, so that it never exists with only some of its files.
+    /// Creates `dir` atomically, so that it never exists with only some of its nodes or files.
     async fn create_node_dir(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
         let parent = dir.parent().unwrap_or(Path::new("/"));
         let create_temp_dir = || {
@@ -105,9 +107,9 @@ impl PrepareArgs {
         };
         let authority = container.authority();
         let seeds = container.seeds();
-        let node = &container.node;
-        let generation = if container.is_founder {
-            let current = generation::current(authority, &seeds, &Identity::Node(node.id.0)).await;
+        let nodes = &container.nodes;
+        let generations = if container.is_founder {
+            let current = generation::current_for_nodes(authority, &seeds, nodes).await;
             // Fall back to generation 0 instead of retrying, because in a new cluster no node is
             // running yet.
             current.unwrap_or_else(|error| {
@@ -117,16 +119,16 @@ impl PrepareArgs {
                      running.",
                     self.name
                 ));
-                0
+                vec![0; nodes.len()]
             })
         } else {
-            self.retry(|| generation::for_joining_node(authority, &seeds, node.id))
+            self.retry(|| generation::for_joining_nodes(authority, &seeds, nodes))
                 .await
         };
         let staging = create_temp_dir()?;
         let staging_dir = staging.path();
         container
-            .write_node(staging_dir, generation)
+            .write_nodes(staging_dir, &generations)
             .map_err(Failure::new)?;
         if !container.is_founder {
             let scratch = create_temp_dir()?;
@@ -137,7 +139,7 @@ impl PrepareArgs {
                 endpoints: Vec::new(),
                 client_region: None,
             };
-            self.retry(|| cluster::add(&cluster, node)).await;
+            self.retry(|| cluster::add(&cluster, nodes)).await;
         }
         let moved = fs::rename(staging_dir, dir).and_then(|()| fs::File::open(parent)?.sync_all());
         moved.map_err(|error| Failure::io("move files to the node directory", &error))
@@ -151,8 +153,10 @@ impl PrepareArgs {
         // from the revocations saved on disk. Cap it, so that a forged generation can still be
         // revoked.
         let generation = current.unwrap_or_else(|_| {
-            let saved = saved_revocations(&self.dir.join(&self.name).join("data"));
-            saved.client(OPERATOR).min(u64::from(u32::MAX))
+            let saved = container.nodes.iter().map(|node| {
+                saved_revocations(&self.dir.join(&node.name).join("data")).client(OPERATOR)
+            });
+            saved.max().unwrap_or(0).min(u64::from(u32::MAX))
         });
         let written = container.write_client(dir, generation);
         written.map_err(Failure::new)

@@ -184,6 +184,17 @@ impl ClusterFiles {
         for node in nodes {
             self.write_node_dir(dir, node, generation)?;
         }
+        self.write_config(dir, config, nodes, machine_http)
+    }
+
+    /// Writes the configuration `config.toml`.
+    pub(crate) fn write_config(
+        &self,
+        dir: &Path,
+        config: &str,
+        nodes: &[&NodeSpec],
+        machine_http: Option<SocketAddr>,
+    ) -> Result<(), InitError> {
         let text = render_node_toml(nodes, machine_http, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
     }

@@ -1,10 +1,15 @@
 //! The files of nodes that join a cluster, and certificates for nodes that have lost theirs.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_ring::NodeId;
-use quorate_server::{Container, EnrollOptions, enroll, issue_node_certificate};
+use quorate_ring::{NodeId, NodeSpec};
+use quorate_server::{
+    Container, EnrollOptions, InitOptions, NodeConfig, enroll, init, init_with_nodes,
+    issue_node_certificate,
+};
+use quorate_transport::Certificate;
 
 use crate::common::{Cluster, edit, load, made, send_request, until};
 
@@ -72,8 +77,8 @@ fn the_id_of_a_node_in_a_container_is_the_number_in_its_name() {
         std::fs::create_dir(&to).unwrap();
         let made = Container::new(&cluster, name, &format!("{name}.nodes"), Some("a"));
         made.map(|made| {
-            made.write_node(&to, 0).unwrap();
-            (made.node, made.is_founder, to)
+            made.write_nodes(&to, &[0]).unwrap();
+            (made.nodes[0].clone(), made.is_founder, to)
         })
     };
     for wrong in ["attic", "pod-2", "node-0"] {
@@ -88,6 +93,108 @@ fn the_id_of_a_node_in_a_container_is_the_number_in_its_name() {
     let (node, is_first, to) = prepare("node-2").unwrap();
     assert_eq!((&node.quic, is_first), (&report.nodes[1].quic, true));
     load(&to.join("node-2.toml")).check().unwrap();
+}
+
+/// Creates the cluster directory for three pods with `count` nodes each.
+fn init_pods(dir: &Path, count: u16) -> PathBuf {
+    let options = InitOptions {
+        nodes: 3 * count,
+        nodes_per_machine: count,
+        hosts: (1..=3).map(|pod| format!("node-{pod}.nodes")).collect(),
+        ..InitOptions::default()
+    };
+    let cluster = dir.join(format!("cluster-{count}"));
+    init(&cluster, &options).unwrap();
+    cluster
+}
+
+fn pod(cluster: &Path, number: u64) -> Container {
+    let name = format!("node-{number}");
+    Container::new(cluster, &name, &format!("{name}.nodes"), None).unwrap()
+}
+
+#[test]
+fn a_container_runs_as_many_nodes_as_a_machine_of_the_layout() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = init_pods(dir.path(), 2);
+    for number in 1..=5 {
+        let container = pod(&cluster, number);
+        assert_eq!(container.is_founder, number <= 3);
+        let volume = tempfile::tempdir().unwrap();
+        container.write_nodes(volume.path(), &[0, 5]).unwrap();
+        let file = volume.path().join(format!("node-{number}.toml"));
+        let configs = NodeConfig::load_all(&file, [], BTreeMap::new()).unwrap();
+        assert_eq!((configs.len(), container.nodes.len()), (2, 2));
+        for (index, (id, generation)) in [(2 * number - 1, 0), (2 * number, 5)].iter().enumerate() {
+            let node = &container.nodes[index];
+            assert_eq!(node.name, format!("node-{id}"));
+            assert_eq!(node.quic, format!("node-{number}.nodes:{}", 7400 + id));
+            assert_eq!(node.machine_name(), format!("machine-{number}"));
+            assert_eq!(node.zone, node.machine_name());
+            let config = configs.iter().find(|c| c.name == node.name).unwrap();
+            config.check().unwrap();
+            let certificate = Certificate::read(&config.certificate).unwrap();
+            assert_eq!(certificate.name.generation, *generation);
+        }
+    }
+    let seeds = [
+        "1.nodes:7401",
+        "3.nodes:7405",
+        "1.nodes:7402",
+        "3.nodes:7406",
+    ];
+    assert_eq!(pod(&cluster, 2).seeds(), seeds.map(|s| format!("node-{s}")));
+
+    for wrong in ["attic", "node-0", "node-18446744073709551615"] {
+        let error = Container::new(&cluster, wrong, "h", None).err().unwrap();
+        assert!(error.to_string().contains("machine number"), "{error}");
+    }
+}
+
+#[test]
+fn a_container_rejects_unequal_machines() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = init_pods(dir.path(), 2);
+    let mut nodes: Vec<NodeSpec> = (1..=3).flat_map(|n| pod(&cluster, n).nodes).collect();
+    nodes.pop();
+    let unequal = dir.path().join("unequal");
+    init_with_nodes(&unequal, nodes).unwrap();
+    let error = Container::new(&unequal, "node-1", "h", None).err().unwrap();
+    let error = error.to_string();
+    assert!(
+        error.contains("2 on machine-1, but 1 on machine-3"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_container_updates_all_nodes_of_its_own_volume_or_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let container = pod(&init_pods(dir.path(), 2), 1);
+    let volume = tempfile::tempdir().unwrap();
+    let volume = volume.path();
+    container.write_nodes(volume, &[0, 0]).unwrap();
+    let trusted = ["node-1/ca.pem", "node-2/ca.pem"].map(|file| volume.join(file));
+    for file in &trusted {
+        std::fs::write(file, "outdated").unwrap();
+    }
+    let is_outdated = |file: &PathBuf| std::fs::read_to_string(file).unwrap() == "outdated";
+
+    for count in [1, 3] {
+        let other = pod(&init_pods(dir.path(), count), 1);
+        let error = other.renew(volume).unwrap_err().to_string();
+        assert!(error.contains("node count mismatch: 2 in"), "{error}");
+    }
+    let certificate = volume.join("node-2/node.pem");
+    let own = std::fs::read(&certificate).unwrap();
+    std::fs::copy(volume.join("node-1/node.pem"), &certificate).unwrap();
+    let error = container.renew(volume).unwrap_err().to_string();
+    assert!(error.contains("identity mismatch"), "{error}");
+    assert!(trusted.iter().all(is_outdated));
+
+    std::fs::write(&certificate, own).unwrap();
+    container.renew(volume).unwrap();
+    assert!(!trusted.iter().any(is_outdated));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Adds a node to the layout without staging, for `quorate prepare`. The node starts afterwards.
+//! Adds nodes to the layout without staging, for `quorate prepare`. The nodes start afterwards.
 
 use std::collections::BTreeMap;
 
@@ -11,32 +11,39 @@ use super::stage::check_is_new;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 
-/// Applies a layout that adds this node, leaving any staged changes untouched. Does nothing if the
-/// layout already contains the node.
+/// Applies a layout that adds the nodes of one machine, leaving any staged changes untouched. Skips
+/// the nodes that the layout already contains.
 ///
 /// # Errors
 ///
 /// Fails without changing anything if a node is unreachable or another change is in progress. Of
 /// two layouts applied concurrently, only one is accepted, so the caller can safely retry.
-pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Failure> {
+pub(crate) async fn add(cluster: &ClusterArgs, nodes: &[NodeSpec]) -> Result<(), Failure> {
     let client = cluster.connect().await?;
     let known = client.layouts().await.map_err(Failure::new)?;
     let newest = known.live.newest();
-    if newest
-        .node(node.id)
-        .is_some_and(|member| member.name == node.name)
-    {
+    let member = |node: &NodeSpec| newest.node(node.id).filter(|found| found.name == node.name);
+    let sibling = nodes.iter().find_map(member);
+    let mut changes = BTreeMap::new();
+    for node in nodes.iter().filter(|node| member(node).is_none()) {
+        check_is_new(&known, node)?;
+        let mut node = node.clone();
+        // The machine may have been relocated, and all its nodes must be in the same place.
+        if let Some(sibling) = sibling {
+            node.region.clone_from(&sibling.region);
+            node.zone.clone_from(&sibling.zone);
+        }
+        changes.insert(node.name.clone(), StagedChange::Join { node });
+    }
+    if changes.is_empty() {
         return Ok(());
     }
-    check_is_new(&known, node)?;
     if !known.live.changes.is_empty() {
         return Err(Failure::new(format!(
             "layout change to version {} is in progress",
             newest.version()
         )));
     }
-    let join = StagedChange::Join { node: node.clone() };
-    let changes = BTreeMap::from([(node.name.clone(), join)]);
     let apply = apply_staged(&changes, newest).map_err(Failure::new)?;
     let status = client.status().await.map_err(Failure::new)?;
     let missing = reachability_warnings(&known.live, &apply, &status);
