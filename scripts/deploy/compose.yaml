@@ -19,13 +19,14 @@ x-node: &node
       condition: service_completed_successfully
   environment:
     <<: *environment
-    # All addresses of the container. `ports` decides who can reach them.
+    # All addresses of the container. `ports` decides who can reach them. If a container runs
+    # several nodes, they share these ports.
     QUORATE_HTTP_LISTEN: 0.0.0.0:8080
     QUORATE_ADMIN_LISTEN: 0.0.0.0:8080
     QUORATE_HTTP_INSECURE: "true"
     # Other containers can use these names in URLs.
     QUORATE_HTTP_HOSTS: node-1,node-2,node-3,node-4
-    # Otherwise each node takes the whole memory of the machine for its own.
+    # Per node. Otherwise each container takes the whole memory of the machine for its own.
     QUORATE_MEMORY_BYTES: 1 GiB
   restart: unless-stopped
   stop_grace_period: 1m

@@ -1,5 +1,6 @@
-# A Quorate cluster: the pod node-1 is the node node-1, and so on. Nodes that are added by scaling
-# join by themselves. docs/operating/containers.md explains how to install, scale and update it.
+# A Quorate cluster. Each pod is a machine, and runs as many nodes as a machine in the Secret's
+# layout. Pods that are added by scaling join by themselves. docs/operating/containers.md explains
+# how to install, scale and update it.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -8,16 +9,16 @@ metadata:
     app.kubernetes.io/name: quorate
 spec:
   # Change this number only here. `kubectl apply` sets it again, so it would undo `kubectl scale`.
-  # Before you reduce it, the last nodes must leave the cluster. See the guide.
+  # Before you reduce it, the last pods must leave the cluster. See the guide.
   replicas: 3
   ordinals:
     start: 1
   serviceName: nodes
   # A node is ready only when it reaches others, so they must start together.
   podManagementPolicy: Parallel
-  # During an update, the next node stops only after this time. A restarted pod has a new address,
-  # and the cluster's DNS may return the old one for 30 seconds. If the next node stopped earlier,
-  # the first and a third node might not find each other, and too few replicas would respond.
+  # During an update, the next pod stops only after this time. A restarted pod has a new address,
+  # and the cluster's DNS may return the old one for 30 seconds. If the next pod stopped earlier,
+  # the first and a third pod might not find each other, and too few replicas would respond.
   minReadySeconds: 40
   selector:
     matchLabels: *labels
@@ -50,8 +51,8 @@ spec:
           labelSelector:
             matchLabels: *labels
       initContainers:
-        # Creates the node's files in an empty volume, and lets the node join. Later it renews the
-        # node's certificate if that is due. Only this container has the CA's key.
+        # Creates the nodes' files in an empty volume, and lets the nodes join. Later it renews the
+        # certificates that are due. Only this container has the CA's key.
         - name: prepare
           image: quorate:0.3.0-dev
           args:
@@ -72,6 +73,14 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+          # For all nodes of the pod together, in both containers. Request one core and at least
+          # 1 GiB per node. `prepare` checks its own memory limit on behalf of the server.
+          resources: &resources
+            requests:
+              cpu: "1"
+              memory: 2Gi
+            limits:
+              memory: 2Gi
           securityContext: &unprivileged
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -99,6 +108,7 @@ spec:
             # For commands such as: kubectl exec node-1 -- quorate status
             - name: QUORATE_CONFIG
               value: /run/quorate/client.toml
+            # The address of the pod. Several nodes share it as machine_http_listen.
             - name: QUORATE_HTTP_LISTEN
               value: "[::]:8080"
             - name: QUORATE_HTTP_AUTHENTICATION
@@ -123,7 +133,8 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /readyz
+              # Updates and the disruption budget wait for readiness, so it must cover all nodes.
+              path: /readyz?all
               port: http
             periodSeconds: 5
             timeoutSeconds: 5
@@ -132,12 +143,7 @@ spec:
             preStop:
               sleep:
                 seconds: 5
-          resources:
-            requests:
-              cpu: "1"
-              memory: 2Gi
-            limits:
-              memory: 2Gi
+          resources: *resources
           securityContext: *unprivileged
           volumeMounts:
             - name: data
@@ -187,7 +193,7 @@ spec:
       port: 8080
       targetPort: http
 ---
-# When machines are drained, only one node stops at a time.
+# When machines are drained, only one pod stops at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -213,10 +219,10 @@ spec:
         - podSelector:
             matchLabels: *nodes
       ports:
-        # Node I listens on port 7400 + I.
+        # Node I listens on port 7400 + I, and a cluster has at most 1,024 nodes.
         - protocol: UDP
           port: 7401
-          endPort: 7499
+          endPort: 8424
     - from:
         - podSelector:
             matchLabels:
