@@ -46,7 +46,9 @@ pub(crate) async fn add(cluster: &ClusterArgs, nodes: &[NodeSpec]) -> Result<(),
     }
     let apply = apply_staged(&changes, newest).map_err(Failure::new)?;
     let status = client.status().await.map_err(Failure::new)?;
-    let missing = reachability_warnings(&known.live, &apply, &status);
+    let mut missing = reachability_warnings(&known.live, &apply, &status);
+    // Siblings that are already members start only after this command, so do not wait for them.
+    missing.retain(|warning| !nodes.iter().any(|node| warning.nodes.contains(&node.name)));
     if !missing.is_empty() {
         let messages: Vec<_> = missing.into_iter().map(|warning| warning.message).collect();
         return Err(Failure::new(messages.join(" ")));
