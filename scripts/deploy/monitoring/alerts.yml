@@ -19,11 +19,15 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateMostNodesNotReady
-        # A target that is down may be a machine with many nodes, so ask the running nodes for the
-        # size of the cluster.
+        # Counts only the scraped nodes, which may be one region. A target that is down counts as
+        # the nodes that it had in the last day, or else as one node.
         expr: >-
           (sum(quorate_ready) or vector(0))
-          < (max(quorate_peers) + 1 or count(up{job="quorate"})) / 2
+          < count(
+            quorate_ready
+            or (last_over_time(quorate_ready[1d]) and on (instance) up{job="quorate"} == 0)
+            or on (instance) up{job="quorate"}
+          ) / 2
         for: 1m
         labels:
           severity: critical
@@ -56,6 +60,7 @@ groups:
           runbook_url: docs/operating/failures.md#failed-requests
 
       - alert: QuorateNodeDown
+        # quorate_ready without an uptime is a failed or hung node of a running machine.
         expr: up{job="quorate"} == 0 or (quorate_ready unless quorate_uptime_seconds)
         for: 5m
         labels:
@@ -97,6 +102,7 @@ groups:
 
       - alert: QuorateNodePartitioned
         # If a node is down, QuorateNodeDown reports it.
+        # quorate_ready without an uptime is a failed or hung node of a running machine.
         expr: >-
           quorate_peers_up < quorate_peers
           unless on () (up{job="quorate"} == 0 or (quorate_ready unless quorate_uptime_seconds))
@@ -219,6 +225,7 @@ groups:
           runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateRepairOverdue
+        # quorate_ready without an uptime is a failed or hung node of a running machine.
         expr: >-
           quorate_exchange_age_max_seconds > 3600
           unless on () (up{job="quorate"} == 0 or (quorate_ready unless quorate_uptime_seconds))

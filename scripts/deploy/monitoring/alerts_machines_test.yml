@@ -1,9 +1,9 @@
 # Tests of the alerts with machines as targets, also mixed with single nodes. db1 and db2 are
-# machines, and db3 and db4 are nodes. `scripts/checks/alerts` runs the tests with promtool.
+# machines, and db3 to db5 are nodes. `scripts/checks/alerts` runs the tests with promtool.
 rule_files: [alerts.yml]
 evaluation_interval: 5m
 tests:
-  # db2 has five of the nine nodes, and is down although most targets are up. After 20 minutes, all
+  # db2 has five of the nine nodes, and goes down while most targets are up. After 20 minutes, all
   # targets are down.
   - interval: 1m
     input_series:
@@ -14,7 +14,17 @@ tests:
       - series: up{instance="db4", job="quorate"}
         values: 1x20 0x20
       - series: up{instance="db2", job="quorate"}
-        values: 0x41
+        values: 1 0x40
+      - series: quorate_ready{instance="db2", node="c"}
+        values: 1 stale
+      - series: quorate_ready{instance="db2", node="d"}
+        values: 1 stale
+      - series: quorate_ready{instance="db2", node="e"}
+        values: 1 stale
+      - series: quorate_ready{instance="db2", node="f"}
+        values: 1 stale
+      - series: quorate_ready{instance="db2", node="g"}
+        values: 1 stale
       - series: quorate_ready{instance="db1", node="a"}
         values: 1x20 stale
       - series: quorate_uptime_seconds{instance="db1", node="a"}
@@ -31,8 +41,6 @@ tests:
         values: 1x20 stale
       - series: quorate_uptime_seconds{instance="db4"}
         values: 900x20 stale
-      - series: quorate_peers{instance="db3"}
-        values: 8x20 stale
     promql_expr_test:
       - expr: count by (alertname, instance, node) (ALERTS{alertstate="firing"})
         eval_time: 15m
@@ -53,6 +61,32 @@ tests:
           - labels: '{alertname="QuorateNodeDown", instance="db3"}'
             value: 1
           - labels: '{alertname="QuorateNodeDown", instance="db4"}'
+            value: 1
+
+  # Prometheus scrapes one region, with three of the nine nodes. db4 is never seen, and counts as
+  # one node. After 20 minutes, db3 is down too.
+  - interval: 1m
+    input_series:
+      - series: up{instance="db3", job="quorate"}
+        values: 1x20 0x20
+      - series: up{instance="db4", job="quorate"}
+        values: 0x41
+      - series: up{instance="db5", job="quorate"}
+        values: 1x41
+      - series: quorate_ready{instance="db3", job="quorate"}
+        values: 1x20 stale
+      - series: quorate_ready{instance="db5", job="quorate"}
+        values: 1x41
+      - series: quorate_peers{instance="db5", job="quorate"}
+        values: 8x41
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="QuorateMostNodesNotReady"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="QuorateMostNodesNotReady", alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - labels: '{}'
             value: 1
 
   # Most targets are down, but they have only two of the five nodes.
@@ -76,8 +110,6 @@ tests:
         values: 1x20
       - series: quorate_uptime_seconds{instance="db1", node="c"}
         values: 900x60
-      - series: quorate_peers{instance="db1", node="a"}
-        values: 4x20
     promql_expr_test:
       - expr: count by (alertname, instance, node) (ALERTS{alertstate="firing"})
         eval_time: 15m
