@@ -42,10 +42,10 @@ fn machine_logs_each_peer_once() {
     for peer in ["peer=\"node-5\"", "peer=\"node-6\""] {
         assert!(count(&[": down ", peer, "reason="]) >= 1, "{log}");
     }
-    // Each connection that breaks on a busy host adds a line of each kind.
-    let reconnections = count(&[": down "]) - 2;
+    // On a busy host, another `up` follows each broken connection and each failed dial.
+    let reconnections = count(&[": down "]) - 2 + count(&["failed to connect to peer"]);
     assert!(count(&[": up "]) <= 6 + reconnections, "{log}");
-    assert_eq!(count(&[": draining "]), 1, "{log}");
+    assert!(count(&[": draining "]) >= 1, "{log}");
 }
 
 #[test]

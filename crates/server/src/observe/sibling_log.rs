@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use quorate_ring::NodeId;
 
-/// How long a line covers the siblings. They notice a dead peer within seconds of each other. With
-/// a longer time, a line would also hide unrelated failures of other siblings.
+/// How long a `down` or `draining` covers the siblings. They notice a dead peer within seconds of
+/// each other. With a longer time, a line would also hide unrelated failures of other siblings.
 const COVER_TIME: Duration = Duration::from_secs(10);
 
 /// Logs at level `info` if the condition holds, and otherwise at level `debug`.
@@ -27,17 +27,24 @@ macro_rules! info_or_debug {
 
 pub(crate) use info_or_debug;
 
-/// A line that siblings usually log at about the same time.
+/// A line that all siblings usually log.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum CommonLine {
+    /// Covers the siblings until a `Down` or a dial error is logged for the peer.
     Up(NodeId),
     /// A peer, and the reason why its connection was lost.
     Down(NodeId, String),
     /// The network profile whose timeouts apply.
     Timeouts(&'static str),
-    /// The description of the first lifecycle state after a start.
-    FirstState(String),
     Draining,
+}
+
+impl CommonLine {
+    /// Whether the line covers the siblings for only [`COVER_TIME`]. The lines of a start do not
+    /// expire, because siblings can start minutes apart.
+    fn expires(&self) -> bool {
+        matches!(self, CommonLine::Down(..) | CommonLine::Draining)
+    }
 }
 
 #[derive(Debug)]
@@ -52,7 +59,11 @@ struct LoggedLine {
 pub(crate) struct LogHistory {
     /// The nodes that have started.
     nodes: BTreeSet<NodeId>,
-    recent: BTreeMap<CommonLine, LoggedLine>,
+    /// The nodes that have been active at least once.
+    activated: BTreeSet<NodeId>,
+    /// The lifecycle states of starting nodes, and which node logged each first.
+    start_states: BTreeMap<String, NodeId>,
+    lines: BTreeMap<CommonLine, LoggedLine>,
     /// By peer, each node's last logged dial error since any sibling connected to that peer.
     dial_errors: BTreeMap<NodeId, BTreeMap<NodeId, String>>,
 }
@@ -77,43 +88,61 @@ impl SiblingLog {
         log
     }
 
-    pub(crate) fn has_siblings(&self) -> bool {
-        self.lock().nodes.len() > 1
+    pub(crate) fn is_sibling(&self, peer: NodeId) -> bool {
+        self.lock().nodes.contains(&peer)
     }
 
     /// The node's name, if a line needs it to tell the node from its siblings.
     pub(crate) fn name(&self) -> Option<&str> {
-        self.has_siblings().then_some(&self.name)
+        (self.lock().nodes.len() > 1).then_some(&self.name)
     }
 
-    /// Whether to log the line, because no sibling has just done so. If so, it counts as logged.
-    pub(crate) fn should_log(&self, line: CommonLine, now: Instant) -> bool {
+    /// Records the line. Returns whether this node must log it, because no sibling has.
+    pub(crate) fn claim(&self, line: CommonLine, now: Instant) -> bool {
         let mut history = self.lock();
         if let CommonLine::Up(peer) = &line {
             history.dial_errors.remove(peer);
         }
-        let is_recent = |logged: &LoggedLine| now.duration_since(logged.at) < COVER_TIME;
-        if let Some(logged) = history.recent.get_mut(&line)
-            && is_recent(logged)
+        history
+            .lines
+            .retain(|line, logged| !line.expires() || now.duration_since(logged.at) < COVER_TIME);
+        if let Some(logged) = history.lines.get_mut(&line)
             && logged.nodes.insert(self.node)
         {
             return false;
         }
-        history.recent.retain(|_, logged| is_recent(logged));
         if let CommonLine::Down(peer, _) = &line {
             // The log must not end with "down" for a peer that is up again.
-            history.recent.remove(&CommonLine::Up(*peer));
+            history.lines.remove(&CommonLine::Up(*peer));
         }
         let nodes = BTreeSet::from([self.node]);
-        history.recent.insert(line, LoggedLine { at: now, nodes });
+        history.lines.insert(line, LoggedLine { at: now, nodes });
         true
     }
 
-    /// Whether to log a failed dial. If so, it counts as logged.
+    /// Records a new lifecycle state. Returns whether this node must log it.
+    ///
+    /// Siblings cover each other until a node is first active. Its later states are its own.
+    pub(crate) fn claim_state(&self, description: &str, is_active: bool) -> bool {
+        let mut history = self.lock();
+        if history.activated.contains(&self.node) {
+            return true;
+        }
+        let states = &mut history.start_states;
+        let is_first = *states.entry(description.to_owned()).or_insert(self.node) == self.node;
+        if !is_active {
+            return is_first;
+        }
+        history.activated.insert(self.node);
+        // A node's last line must not be "not ready" once it is active.
+        history.start_states.values().any(|node| *node == self.node)
+    }
+
+    /// Records a failed dial. Returns whether this node must log it.
     ///
     /// A sibling's line covers the error until any sibling connects to the peer. Ask again after
     /// each failure, so that the log shows a node that remains disconnected while others are not.
-    pub(crate) fn should_log_dial_error(&self, peer: NodeId, error: &str) -> bool {
+    pub(crate) fn claim_dial_error(&self, peer: NodeId, error: &str) -> bool {
         let mut history = self.lock();
         let errors = history.dial_errors.entry(peer).or_default();
         let is_covered = errors
@@ -121,6 +150,8 @@ impl SiblingLog {
             .any(|(node, logged)| *node != self.node && logged == error);
         if !is_covered {
             errors.insert(self.node, error.to_owned());
+            // The log must not end with this error once the node has connected.
+            history.lines.remove(&CommonLine::Up(peer));
         }
         !is_covered
     }
@@ -152,8 +183,8 @@ mod tests {
         let now = Instant::now();
         for (first, second) in [(&a, &b), (&b, &a), (&b, &a)] {
             for line in [down("finished"), Up(PEER)] {
-                assert!(first.should_log(line.clone(), now));
-                assert!(!second.should_log(line, now));
+                assert!(first.claim(line.clone(), now));
+                assert!(!second.claim(line, now));
             }
         }
     }
@@ -163,8 +194,8 @@ mod tests {
         let [a, _] = siblings();
         let now = Instant::now();
         for _ in 0..2 {
-            assert!(a.should_log(Up(PEER), now));
-            assert!(a.should_log_dial_error(NodeId(8), "timeout"));
+            assert!(a.claim(Up(PEER), now));
+            assert!(a.claim_dial_error(NodeId(8), "timeout"));
         }
     }
 
@@ -172,27 +203,70 @@ mod tests {
     fn other_peers_other_reasons_and_later_events_are_logged() {
         let [a, b] = siblings();
         let now = Instant::now();
-        assert!(a.should_log(down("finished"), now));
-        assert!(b.should_log(Down(NodeId(8), "finished".to_owned()), now));
-        assert!(b.should_log(down("silent"), now));
-        assert!(b.should_log(down("finished"), now + COVER_TIME));
+        assert!(a.claim(down("finished"), now));
+        assert!(b.claim(Down(NodeId(8), "finished".to_owned()), now));
+        assert!(b.claim(down("silent"), now));
+        assert!(b.claim(down("finished"), now + COVER_TIME));
     }
 
     #[test]
     fn logged_down_is_followed_by_up() {
         let [a, b] = siblings();
         let now = Instant::now();
-        assert!(a.should_log(Up(PEER), now));
-        assert!(b.should_log(down("silent"), now));
-        assert!(b.should_log(Up(PEER), now));
+        assert!(a.claim(Up(PEER), now));
+        assert!(b.claim(down("silent"), now));
+        assert!(b.claim(Up(PEER), now));
+    }
+
+    #[test]
+    fn up_covers_a_sibling_that_starts_much_later() {
+        let [a, b] = siblings();
+        let now = Instant::now();
+        assert!(a.claim(Up(PEER), now));
+        assert!(!b.claim(Up(PEER), now + 100 * COVER_TIME));
+    }
+
+    #[test]
+    fn logged_dial_error_is_followed_by_up() {
+        let [a, b] = siblings();
+        let now = Instant::now();
+        assert!(a.claim(Up(PEER), now));
+        assert!(b.claim_dial_error(PEER, "timeout"));
+        assert!(b.claim(Up(PEER), now));
+    }
+
+    #[test]
+    fn states_are_logged_once_until_a_node_is_active() {
+        let [a, b] = siblings();
+        for (state, is_active) in [("waiting", false), ("active", true)] {
+            assert!(a.claim_state(state, is_active));
+            assert!(!b.claim_state(state, is_active));
+        }
+        assert!(b.claim_state("waiting", false));
+        assert!(b.claim_state("active", true));
+    }
+
+    #[test]
+    fn node_that_logged_not_ready_logs_active() {
+        let [a, b] = siblings();
+        assert!(a.claim_state("waiting", false));
+        assert!(b.claim_state("active", true));
+        assert!(a.claim_state("active", true));
+    }
+
+    #[test]
+    fn remote_peer_is_not_a_sibling() {
+        let [a, _] = siblings();
+        assert!(a.is_sibling(NodeId(2)));
+        assert!(!a.is_sibling(PEER));
     }
 
     #[test]
     fn node_that_alone_cannot_connect_logs_its_error() {
         let [a, b] = siblings();
-        assert!(a.should_log_dial_error(PEER, "timeout"));
-        assert!(!b.should_log_dial_error(PEER, "timeout"));
-        assert!(a.should_log(Up(PEER), Instant::now()));
-        assert!(b.should_log_dial_error(PEER, "timeout"));
+        assert!(a.claim_dial_error(PEER, "timeout"));
+        assert!(!b.claim_dial_error(PEER, "timeout"));
+        assert!(a.claim(Up(PEER), Instant::now()));
+        assert!(b.claim_dial_error(PEER, "timeout"));
     }
 }

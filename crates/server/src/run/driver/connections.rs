@@ -217,7 +217,7 @@ impl Driver {
             self.handle_input(Input::Down(node));
         }
         info_or_debug!(
-            self.should_log(CommonLine::Up(node)),
+            self.claim_log_line(CommonLine::Up(node)),
             node = self.config.name,
             peer = self.peers.get(&node),
             %address,
@@ -242,9 +242,9 @@ impl Driver {
                 // Rebuild the roster, because the node's address may have changed.
                 self.is_roster_stale = true;
                 // Siblings stop together, and would report each other.
-                let is_expected = self.is_stopping && self.config.sibling_log.has_siblings();
+                let is_expected = self.is_stopping && self.config.sibling_log.is_sibling(node);
                 info_or_debug!(
-                    !is_expected && self.should_log(CommonLine::Down(node, reason.to_string())),
+                    !is_expected && self.claim_log_line(CommonLine::Down(node, reason.to_string())),
                     node = self.config.name,
                     peer = self.peers.get(&node),
                     %reason,

@@ -7,7 +7,6 @@ use quorate_protocol::LifecycleState;
 
 use super::Driver;
 use crate::host::start_marker::StartMarker;
-use crate::observe::sibling_log::{CommonLine, info_or_debug};
 use crate::setup::founding;
 
 /// States other than `Active` are not logged during this initial period, because a normal start
@@ -39,11 +38,11 @@ impl Driver {
             return;
         }
         let node = &self.config.name;
-        if state.serves_quorum_reads() {
-            // Later states are specific to this node, such as the end of its recovery.
-            let is_first = self.lifecycle.logged.is_empty();
-            let is_new = !is_first || self.should_log(CommonLine::FirstState(line.clone()));
-            info_or_debug!(is_new, node, "{line}");
+        let is_active = state == LifecycleState::Active;
+        if !self.config.sibling_log.claim_state(&line, is_active) {
+            tracing::debug!(node, "{line}");
+        } else if state.serves_quorum_reads() {
+            tracing::info!(node, "{line}");
         } else {
             tracing::warn!(node, "node not ready; {line}");
         }

@@ -119,7 +119,7 @@ impl Driver {
             self.timers = timers;
             self.config.endpoint.set_timers(timers);
             info_or_debug!(
-                self.should_log(CommonLine::Timeouts(network)),
+                self.claim_log_line(CommonLine::Timeouts(network)),
                 node = self.config.name,
                 "using {network} timeouts"
             );

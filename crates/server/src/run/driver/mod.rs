@@ -644,18 +644,19 @@ impl Driver {
         }
     }
 
-    /// Whether to log the line at level `info`, because no sibling has just done so.
-    fn should_log(&self, line: CommonLine) -> bool {
-        self.config.sibling_log.should_log(line, Instant::now())
+    /// Records the line. Returns whether to log it at level `info`, because no sibling has.
+    fn claim_log_line(&self, line: CommonLine) -> bool {
+        self.config.sibling_log.claim(line, Instant::now())
     }
 
     /// Stops accepting requests, and sends a shutdown notice to peers and clients. The loop exits
     /// once pending requests have drained.
     fn start_draining(&mut self) {
+        let requests = self.pending.len();
         info_or_debug!(
-            self.is_reopening || self.should_log(CommonLine::Draining),
+            self.is_reopening || self.claim_log_line(CommonLine::Draining) || requests > 0,
             node = self.config.name,
-            requests = self.pending.len(),
+            requests,
             "draining"
         );
         self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);

@@ -210,7 +210,7 @@ async fn maintain_connection(
                 tracing::debug!(peer = peer.name, reason, "dial failed");
                 if disconnected_since.elapsed() > WARN_AFTER
                     && logged.as_ref() != Some(&reason)
-                    && log.should_log_dial_error(peer.id, &reason)
+                    && log.claim_dial_error(peer.id, &reason)
                 {
                     tracing::warn!(
                         node = log.name(),
