@@ -19,16 +19,31 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// Each partition's preference list, as indexes into the layout's nodes. `None` is a free replica,
-/// or one on a machine with a single node.
+/// A node's count within a prefix of the lists may differ from its share by this many replicas,
+/// plus [`TOLERANCE_PERCENT`] of the share.
+const TOLERANCE_REPLICAS: u64 = 2;
+const TOLERANCE_PERCENT: u64 = 5;
+/// The limit of that tolerance, in percent of the share.
+const TOLERANCE_PERCENT_MAX: u64 = 10;
+/// The limit for prefixes of up to [`SHORT_PREFIX`] positions. With less, swaps would break up the
+/// runs of three equal machines.
+const SHORT_TOLERANCE_PERCENT_MAX: u64 = 20;
+const SHORT_PREFIX: usize = 2;
+
+/// Each partition's preference list, as indexes into the layout's nodes. `None` is a replica that
+/// no [`Division`] has assigned, and that therefore does not count as a peer.
 type Lists = Vec<Vec<Option<usize>>>;
 
 /// Turns preference lists of machines into preference lists of nodes. `previous_holder` returns the
 /// position within a machine of the node that held a partition in the previous layout.
+///
+/// Replicas move within a machine only if the region's set of nodes `has_changed`. Shortened lists
+/// may be out of balance, but lowering one keyspace's `n` must not move the data of the others.
 pub(crate) fn divide(
     nodes: &[NodeSpec],
     machines: &Machines,
     by_machine: &[Vec<usize>],
+    has_changed: bool,
     previous_holder: impl Fn(&[u16], usize) -> Option<usize>,
 ) -> Vec<Vec<u16>> {
     let length = by_machine[0].len();
@@ -60,12 +75,14 @@ pub(crate) fn divide(
         division.write_to(&mut lists);
     }
     // All machines release replicas before any takes one, so that equal machines choose alike.
-    for division in &mut divisions {
-        division.read_peers(&lists, nodes.len());
-        division.release(&machine_of);
-    }
-    for division in &divisions {
-        division.write_to(&mut lists);
+    if has_changed {
+        for division in &mut divisions {
+            division.read_peers(&lists, nodes.len());
+            division.release(&machine_of);
+        }
+        for division in &divisions {
+            division.write_to(&mut lists);
+        }
     }
     for division in &mut divisions {
         division.read_peers(&lists, nodes.len());
@@ -75,9 +92,12 @@ pub(crate) fn divide(
     }
     let mut divided = Vec::with_capacity(lists.len());
     for (list, of_machines) in lists.iter().zip(by_machine) {
-        let list = list.iter().zip(of_machines);
-        let list = list.map(|(node, &machine)| node.map_or(machines[machine][0], |n| n as u16));
-        divided.push(list.collect());
+        // Only the replicas of machines with one node are still unassigned.
+        let holders = list
+            .iter()
+            .zip(of_machines)
+            .map(|(node, &machine)| node.map_or(machines[machine][0], |n| n as u16));
+        divided.push(holders.collect());
     }
     divided
 }
@@ -222,7 +242,8 @@ impl<'a> Division<'a> {
     }
 
     /// Returns each node's number of replicas once the free ones have gone to the least loaded
-    /// nodes. Ties go to the node that has the fewest now, so that a replacement takes over all.
+    /// nodes. Ties go to the node that has the fewest now, so that a replacement takes over all,
+    /// and then to the lightest, so that machines with the same weights round alike.
     fn targets(&self, quotas: &ReplicaQuotas) -> Vec<u32> {
         let counts = self.counts();
         let mut targets = counts.clone();
@@ -230,15 +251,19 @@ impl<'a> Division<'a> {
             let neediest = (0..targets.len()).min_by_key(|&node| {
                 let target = targets[node];
                 let limits = (target >= quotas.least[node], target >= quotas.most[node]);
-                (limits, self.load(node, target + 1), counts[node])
+                let weight = self.members[node].weight;
+                (limits, self.load(node, target + 1), counts[node], weight)
             });
             targets[neediest.expect("a machine has nodes")] += 1;
         }
         targets
     }
 
-    /// Whether the free replicas suffice to balance the machine. A node may use the tolerance of
-    /// every list position. Layouts of 0.2.0 do, and so does a machine that has lost partitions.
+    /// Whether assigning the free replicas would balance the machine, so that no other has to move.
+    ///
+    /// A node's total may be within its quota, or within the sum of its quotas for the single list
+    /// positions, which is usually wider. 0.2.0 balanced each position separately, and so does
+    /// a machine that gives up partitions. A narrower test would move replicas in such layouts.
     fn is_balanced(&self, quotas: &ReplicaQuotas) -> bool {
         let mut least = vec![0; self.nodes.len()];
         let mut most = vec![0; self.nodes.len()];
@@ -321,8 +346,11 @@ impl<'a> Division<'a> {
         let targets = self.targets(&self.quotas(self.replicas.len()));
         let mut counts = self.counts();
         let mut free = self.held_by(None);
+        // Machines with the same weights then cut their runs at the same places.
+        let mut by_weight: Vec<usize> = (0..self.nodes.len()).collect();
+        by_weight.sort_by_key(|&node| self.members[node].weight);
         for affinity_min in [1, 0] {
-            for node in 0..self.nodes.len() {
+            for &node in &by_weight {
                 while counts[node] < targets[node] {
                     let best = (0..free.len())
                         .min_by_key(|&at| Reverse(self.affinity(node, free[at])))
@@ -405,22 +433,29 @@ struct PrefixCounts {
 impl PrefixCounts {
     fn new(division: &Division<'_>) -> Self {
         let members = &division.members;
-        let mut counts = vec![vec![0; division.length - 1]; members.len()];
+        let mut counts = vec![Vec::new(); members.len()];
         let mut bounds = vec![Vec::new(); members.len()];
         let weights: u64 = members.iter().map(|member| member.weight).sum();
         for last in 0..division.length - 1 {
+            let mut in_prefix = vec![0; members.len()];
             let mut total = 0;
             for replica in division.replicas.iter().filter(|r| r.position <= last) {
-                counts[replica.holder.expect("no replica is free")][last] += 1;
+                in_prefix[replica.holder.expect("no replica is free")] += 1;
                 total += 1;
             }
-            // The tolerance is two replicas plus 5 %, up to this part of a node's share. With less
-            // for the short prefixes, swaps would break up the runs of three equal machines.
-            let percent_max = if last < 2 { 20 } else { 10 };
+            for (counts, count) in counts.iter_mut().zip(in_prefix) {
+                counts.push(count);
+            }
+            let percent_max = if last < SHORT_PREFIX {
+                SHORT_TOLERANCE_PERCENT_MAX
+            } else {
+                TOLERANCE_PERCENT_MAX
+            };
             for (bounds, member) in bounds.iter_mut().zip(members) {
                 // All numbers are scaled by `weights`.
                 let share = total * member.weight;
-                let tolerance = (2 * weights + share / 20).min(share * percent_max / 100);
+                let unlimited = TOLERANCE_REPLICAS * weights + share * TOLERANCE_PERCENT / 100;
+                let tolerance = unlimited.min(share * percent_max / 100);
                 let least = (share - tolerance).div_ceil(weights).min(share / weights);
                 let most = ((share + tolerance) / weights).max(share.div_ceil(weights));
                 bounds.push(least.cast_signed()..=most.cast_signed());

@@ -89,7 +89,7 @@ impl Layout {
     /// need a few more moves, because they are first balanced at their old length.
     ///
     /// These rules treat a machine as one node. Within a machine, replicas move only to balance its
-    /// nodes, and never to align them with the nodes of other machines.
+    /// nodes after a change of the region's nodes, and never to align them with other machines.
     ///
     /// # Errors
     ///
@@ -167,12 +167,27 @@ impl Layout {
                 }
             }
             let partitions = usize::from(self.partitions);
-            self.rebalance_before_growth(&machines, replicas, &mut before);
-            let lists = machines::assign(&self.nodes, &machines, partitions, replicas, &before);
+            let has_changed =
+                previous.is_none_or(|old| !old.places(region).eq(self.places(region)));
+            self.rebalance_before_growth(&machines, replicas, &mut before, has_changed);
+            let lists = machines::assign(
+                &self.nodes,
+                &machines,
+                partitions,
+                replicas,
+                &before,
+                has_changed,
+            );
             rings.push(Ring::new(region, &machines, &lists));
         }
         self.rings = rings.into();
         self.with_digest()
+    }
+
+    /// Returns what placement depends on, for each node of a region.
+    fn places(&self, region: &str) -> impl Iterator<Item = (NodeId, u32, &str, &str)> {
+        let nodes = self.nodes.iter().filter(move |node| node.region == region);
+        nodes.map(|node| (node.id, node.weight, &*node.zone, node.machine_name()))
     }
 
     /// Rebalances a region's previous preference `lists` before they grow to length `replicas`.
@@ -183,13 +198,21 @@ impl Layout {
         machines: &Machines,
         replicas: usize,
         lists: &mut [Vec<NodeId>],
+        has_changed: bool,
     ) {
         let length_before = lists.first().map_or(replicas, Vec::len);
         let length = length_before.max(self.replicas.into());
         if length >= replicas.min(machines.len()) {
             return;
         }
-        let balanced = machines::assign(&self.nodes, machines, lists.len(), length, lists);
+        let balanced = machines::assign(
+            &self.nodes,
+            machines,
+            lists.len(),
+            length,
+            lists,
+            has_changed,
+        );
         for (list, balanced) in lists.iter_mut().zip(balanced) {
             let balanced: Vec<_> = balanced
                 .into_iter()

@@ -37,13 +37,15 @@ pub(crate) fn group_by_region(nodes: &[NodeSpec]) -> BTreeMap<&str, Machines> {
 }
 
 /// Returns the preference list of each partition in one region. `previous` holds the preference
-/// lists of the previous layout, and is empty if there is none.
+/// lists of the previous layout, and is empty if there is none. `has_changed` tells whether the
+/// region's nodes differ from those of that layout.
 pub(crate) fn assign(
     nodes: &[NodeSpec],
     machines: &Machines,
     partitions: usize,
     replicas: usize,
     previous: &[Vec<NodeId>],
+    has_changed: bool,
 ) -> Vec<Vec<u16>> {
     let spec = |node: u16| &nodes[usize::from(node)];
     let zones: BTreeSet<&str> = machines.iter().map(|m| spec(m[0]).zone.as_str()).collect();
@@ -94,7 +96,7 @@ pub(crate) fn assign(
             |partition| previous_holder(machine, partition),
         );
     }
-    divide(nodes, machines, &by_machine, previous_holder)
+    divide(nodes, machines, &by_machine, has_changed, previous_holder)
 }
 
 /// Maps a list of nodes to the indexes of their machines. An entry is `None` if the node has left

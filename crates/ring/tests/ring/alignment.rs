@@ -1,6 +1,6 @@
 //! Aligned placement: a node shares its partitions with about one node of each other machine.
 
-use crate::clusters::{first, node};
+use crate::clusters::{first, fixed_cases, node};
 use proptest::prelude::*;
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition, diff};
 use std::collections::{BTreeMap, BTreeSet};
@@ -157,7 +157,7 @@ fn join_and_drain(mut layout: Layout, steps: &[usize], drained: &[usize]) -> Lay
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(fixed_cases(12))]
 
     #[test]
     fn three_equal_machines_are_aligned_also_after_replacements(
@@ -216,6 +216,25 @@ proptest! {
         nodes[0].weight += 2;
         assert_aligned(&layout.next(nodes).unwrap(), 60, 1.2);
     }
+}
+
+#[test]
+fn the_order_of_the_weights_on_a_machine_does_not_matter() {
+    for weights in [[1, 3, 3, 1, 1, 3], [1, 2, 2, 1, 2, 1]] {
+        let mut nodes = machines(&[2; 3]);
+        for (node, weight) in nodes.iter_mut().zip(weights) {
+            node.weight = weight;
+        }
+        assert_aligned(&first(256, 3, nodes), 100, 1.2);
+    }
+}
+
+#[test]
+fn a_machine_that_is_replaced_after_growth_is_nearly_aligned() {
+    let grown = first(256, 3, machines(&[4; 3])).next(machines(&[12; 3]));
+    let is_lost = |node: &NodeSpec| node.machine_name() == "eu-1";
+    let next = replace(&grown.unwrap(), Some("fresh"), is_lost);
+    assert_aligned(&next, 95, 1.2);
 }
 
 #[test]

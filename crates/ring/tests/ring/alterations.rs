@@ -1,5 +1,6 @@
 //! Alterations of keyspaces. `docs/design/replication.md` has the rules A1 to A11.
 
+use crate::alignment::{drain, join, machines};
 use crate::clusters::{clusters, first, node, nodes};
 use crate::oracle::PlacementOracle;
 use crate::placement::band;
@@ -250,6 +251,27 @@ fn a5_equal_nodes_keep_their_three_copies_while_lists_grow_and_shrink() {
             assert_eq!(layout.replicas_of(Partition(0), "eu").count(), length);
             let unaltered = all_primaries(layout, &default_set());
             assert_eq!(unaltered, all_primaries(&three, &default_set()));
+        }
+    }
+}
+
+/// A change of nodes balances the whole lists, so their first three positions may be less even.
+#[test]
+fn a5_nothing_moves_within_a_machine_when_lists_shrink_after_a_change_of_nodes() {
+    let three = first(256, 3, machines(&[4; 5]));
+    let five = alter(&three, &named("shop"), copies(5)).unwrap();
+    let grown = five.next(machines(&[5; 5])).unwrap();
+    for changed in [join(&five, 0), drain(&five, 1, 2), grown] {
+        let again = alter(&changed, &named("shop"), copies(3)).unwrap();
+        let before = all_primaries(&changed, &default_set());
+        for (old, new) in before.iter().zip(all_primaries(&again, &default_set())) {
+            let machine = |id| again.node(id).unwrap().machine_name();
+            for gained in new.into_iter().filter(|id| !old.contains(id)) {
+                assert!(
+                    old.iter().all(|&id| machine(id) != machine(gained)),
+                    "{gained:?}"
+                );
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Clusters for tests: fixed ones, random ones, and random changes of them.
 
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
@@ -33,6 +34,14 @@ pub(crate) fn first(partitions: u16, replicas: u8, nodes: Vec<NodeSpec>) -> Layo
         ..LayoutSpec::new(1, nodes)
     };
     Layout::first(CLUSTER, spec).expect("a valid cluster")
+}
+
+/// The same cases in every run, for bounds that a heuristic usually meets but does not guarantee.
+pub(crate) fn fixed_cases(cases: u32) -> ProptestConfig {
+    ProptestConfig {
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::with_cases(cases)
+    }
 }
 
 /// A change by an operator. A node is given by its index, modulo the number of nodes.

@@ -97,6 +97,13 @@ fn machines_keep_their_partitions_and_list_positions() {
     assert_eq!(&hasher.finalize().to_hex()[..16], "26e59a14fe78200c");
 }
 
+/// The replicas in `layout` of the nodes that `other` lacks.
+fn load_only_in(layout: &Layout, other: &Layout) -> usize {
+    let loads = layout.load().into_iter();
+    let missing = loads.filter(|(id, _)| other.node(*id).is_none());
+    missing.map(|(_, load)| load.replicas as usize).sum()
+}
+
 #[test]
 fn no_replica_moves_for_the_sake_of_alignment() {
     let moved_by_release: [[usize; 3]; 5] = [
@@ -106,13 +113,21 @@ fn no_replica_moves_for_the_sake_of_alignment() {
         [12, 12, 174],
         [45, 48, 152],
     ];
-    for ((sizes, layout), expected) in unaligned_layouts().zip(moved_by_release) {
+    // In the second layout, two of the changes also move replicas to balance a machine's nodes.
+    let for_balance = [[0; 3], [6, 0, 9], [0; 3], [0; 3], [0; 3]];
+    for (index, (sizes, layout)) in unaligned_layouts().enumerate() {
         let same = layout.next(layout.nodes().to_vec()).unwrap();
         assert_eq!(diff(&layout, &same).unwrap().replicas_moved(), 0);
-        for (next, expected) in successors(&sizes, &layout).iter().zip(expected) {
+        for (change, next) in successors(&sizes, &layout).iter().enumerate() {
             let moved = diff(&layout, next).unwrap().replicas_moved();
-            // 0.2.0 gave a joining node as few as 12 of its 16 partitions.
-            assert!(moved <= expected + 4, "{sizes:?}: {moved}, {expected}");
+            let needed = load_only_in(next, &layout) + load_only_in(&layout, next);
+            assert_eq!(moved, needed + for_balance[index][change], "{sizes:?}");
+            // 0.2.0 gave a single joining node as few as 12 of its 16 partitions.
+            let slack = if change == 0 { 4 } else { 0 };
+            assert!(
+                moved <= moved_by_release[index][change] + slack,
+                "{sizes:?}: {moved}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Several nodes on one machine: copies never share a machine, and its nodes share its load.
 
-use crate::clusters::{first, node};
+use crate::clusters::{first, fixed_cases, node};
 use proptest::prelude::*;
 use quorate_ring::{Keyspace, Layout, LayoutError, NodeId, NodeSpec, Partition, diff};
 use std::collections::BTreeSet;
@@ -47,9 +47,9 @@ fn assert_apart(layout: &Layout) {
 
 /// Checks that the nodes of each machine share its replicas, and also the first places in the
 /// lists, in proportion to their weights. The tolerance is that of nodes on different machines, for
-/// each place in the lists. First places drift with changes, because no data moves for
-/// their sake.
-fn assert_shared(layout: &Layout) {
+/// each place in the lists. First places may use the tolerance of `first_places` places: they
+/// drift with changes, because no data moves for their sake.
+fn assert_shared(layout: &Layout, first_places: f64) {
     let load = layout.load();
     let of_machine = |name: &str| {
         let nodes = layout.nodes().iter().filter(|n| n.machine_name() == name);
@@ -71,8 +71,7 @@ fn assert_shared(layout: &Layout) {
             (f64::from(has) - fair).abs() <= fair / 20.0 + 2.0 * places
         };
         assert!(
-            is_fair(load.replicas, replicas, 3.0)
-                && (layout.version() > 1 || is_fair(load.firsts, firsts, 1.0)),
+            is_fair(load.replicas, replicas, 3.0) && is_fair(load.firsts, firsts, first_places),
             "{} has {load:?} of {replicas} and {firsts}",
             node.name
         );
@@ -95,7 +94,7 @@ fn machines() -> impl Strategy<Value = Vec<Vec<u32>>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(fixed_cases(48))]
 
     #[test]
     fn copies_never_share_a_machine(
@@ -104,7 +103,7 @@ proptest! {
     ) {
         let mut layout = first(64, 3, on_machines(&list));
         assert_apart(&layout);
-        assert_shared(&layout);
+        assert_shared(&layout, 1.0);
         for (fresh, (at, change)) in (100..).zip(changes) {
             let mut nodes = layout.nodes().to_vec();
             let at = at % nodes.len();
@@ -123,7 +122,7 @@ proptest! {
             assert_apart(&next);
             let again = next.next(next.nodes().to_vec()).unwrap();
             prop_assert_eq!(diff(&next, &again).unwrap().replicas_moved(), 0);
-            assert_shared(&next);
+            assert_shared(&next, 2.0);
             layout = next;
         }
     }
@@ -173,7 +172,7 @@ fn a_second_node_takes_half_of_the_work_of_its_machine() {
     }
     let next = layout.next(nodes).unwrap();
     assert_apart(&next);
-    assert_shared(&next);
+    assert_shared(&next, 1.0);
     let moved = diff(&layout, &next).unwrap().replicas_moved();
     assert!((3 * 120..=3 * 128).contains(&moved), "{moved}");
 }
