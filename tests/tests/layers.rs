@@ -261,6 +261,7 @@ fn redis_frontend_imports_follow_the_layers() {
     assert_layers("gateway", &["redis", "store"], store);
     let pubsub = &[
         "keyspace subscriber",
+        "receivers",
         "tenants",
         "channels",
         "subscriptions",

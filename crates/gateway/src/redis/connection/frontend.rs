@@ -3,14 +3,15 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::info::KeyCounts;
 use crate::redis::execution::executor::Executor;
 use crate::redis::execution::queues::TransactionQueues;
 use crate::redis::execution::scan::{ScanCache, ScanCursors};
 use crate::redis::execution::scripts::{ScriptCaches, ScriptEngine};
-use crate::redis::pubsub::channels::{ChannelRegistry, MachineChannels};
+use crate::redis::pubsub::channels::ChannelRegistry;
+use crate::redis::pubsub::receivers::MachineChannels;
 use crate::redis::stats::RedisStats;
 use crate::redis::store::context::StoreContext;
 use crate::shared::backend::Backend;
@@ -28,7 +29,7 @@ pub struct SharedRedisState {
     channels: Arc<MachineChannels>,
     cursors: Arc<ScanCursors>,
     key_counts: Arc<KeyCounts>,
-    stats: Arc<Mutex<Vec<Weak<RedisStats>>>>,
+    stats: Arc<Mutex<Vec<Arc<RedisStats>>>>,
     last_id: Arc<AtomicI64>,
 }
 
@@ -38,12 +39,10 @@ impl SharedRedisState {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Returns the statistics of the running frontends.
-    fn stats(&self) -> MutexGuard<'_, Vec<Weak<RedisStats>>> {
+    /// Returns the statistics of all frontends. Stopped ones remain, so that no total decreases.
+    fn stats(&self) -> MutexGuard<'_, Vec<Arc<RedisStats>>> {
         // Nothing panics under this lock.
-        let mut all = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|stats| stats.strong_count() > 0);
-        all
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +85,11 @@ impl Frontend {
         let scripts = ScriptEngine::new(settings, Arc::clone(&shared.scripts));
         let executor = Executor::new(scripts, shared.new_id(), Arc::clone(&shared.queues));
         let cluster = new_cluster_client(&backend);
-        shared.stats().push(Arc::downgrade(&context.stats));
+        // A node may keep its statistics when it restarts.
+        shared
+            .stats()
+            .retain(|stats| !Arc::ptr_eq(stats, &context.stats));
+        shared.stats().push(Arc::clone(&context.stats));
         Frontend {
             channels: ChannelRegistry::new(cluster, &context.limits, &shared.channels),
             executor: Arc::new(executor),
@@ -103,11 +106,7 @@ impl Frontend {
     /// Returns the statistics of all frontends that serve an address.
     pub(super) fn stats_at(&self, address: ServedAddress) -> Vec<Arc<RedisStats>> {
         if address.is_machine_address {
-            self.shared
-                .stats()
-                .iter()
-                .filter_map(Weak::upgrade)
-                .collect()
+            self.shared.stats().clone()
         } else {
             vec![Arc::clone(&self.context.stats)]
         }

@@ -8,7 +8,7 @@
 //! its own connections. `PUBLISH` also counts the subscribers of the siblings.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::keyspace::keyspace_channel_database;
+use super::receivers::MachineChannels;
 use super::tenants::{SubscriberCounts, TenantRegistry};
 use crate::redis::budget::{YieldBudget, command_bytes};
 use crate::redis::store::caller::ClientContext;
@@ -57,29 +58,6 @@ const RESPONSES_MAX: usize = 64;
 /// The marker that a frontend sends in response to a `PUBSUB` query if its subscriber counts exceed
 /// its budget.
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
-/// How often `PUBLISH` retries a busy subscription table before it pauses between attempts.
-const TABLE_RETRIES_WITHOUT_PAUSE: usize = 8;
-/// How often `PUBLISH` tries a busy subscription table before it omits that table's subscribers.
-/// With pauses of a millisecond, this is about half a second.
-const TABLE_ATTEMPTS_MAX: usize = 256;
-
-/// The channel registries of a machine's running frontends.
-#[derive(Default)]
-pub(crate) struct MachineChannels(Mutex<Arc<[Weak<ChannelRegistry>]>>);
-
-impl MachineChannels {
-    fn lock(&self) -> MutexGuard<'_, Arc<[Weak<ChannelRegistry>]>> {
-        // Nothing panics under this lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds a registry, and forgets those of stopped frontends.
-    fn add(&self, registry: &Arc<ChannelRegistry>) {
-        let mut all = self.lock();
-        let running = all.iter().filter(|other| other.strong_count() > 0);
-        *all = running.cloned().chain([Arc::downgrade(registry)]).collect();
-    }
-}
 
 /// The channels of a frontend.
 pub(crate) struct ChannelRegistry {
@@ -121,21 +99,22 @@ impl ChannelRegistry {
         limits: &Limits,
         machine: &Arc<MachineChannels>,
     ) -> Arc<ChannelRegistry> {
-        let registry = Arc::new(ChannelRegistry {
+        Arc::new(ChannelRegistry {
             machine: Arc::clone(machine),
             watches: WatchRegistry::new(Arc::clone(&cluster)),
             cluster,
             accounts: WatchUsageTracker::new(limits),
             table: Mutex::new(ChannelTable {
-                tenants: TenantRegistry::new(limits.response_memory_max() / 4),
+                tenants: TenantRegistry::new(
+                    limits.response_memory_max() / 4,
+                    machine.add_frontend(),
+                ),
                 feed: None,
                 queries: HashMap::new(),
             }),
             response_throttle: Throttle::default(),
             query_permits: Semaphore::new(QUERIES_MAX),
-        });
-        machine.add(&registry);
-        registry
+        })
     }
 
     /// Starts the message feed if necessary, and waits until it has its starting position. Returns
@@ -182,42 +161,6 @@ impl ChannelRegistry {
     pub(super) fn table(&self) -> MutexGuard<'_, ChannelTable> {
         // Nothing panics under this lock.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Reads the subscriptions from any frontend's thread. Never blocks that thread, because the
-    /// table's own node may be busy or hung. Returns `None` if the table stays locked.
-    async fn read_tenants<T>(&self, read: impl FnOnce(&TenantRegistry) -> T) -> Option<T> {
-        for attempt in 0..TABLE_ATTEMPTS_MAX {
-            match self.table.try_lock() {
-                Ok(table) => return Some(read(&table.tenants)),
-                Err(TryLockError::Poisoned(_)) => return None,
-                Err(TryLockError::WouldBlock) => {}
-            }
-            if attempt < TABLE_RETRIES_WITHOUT_PAUSE {
-                tokio::task::yield_now().await;
-            } else {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        }
-        None
-    }
-
-    /// Returns how many of this frontend's subscriptions match a message. Charges the work to the
-    /// publisher's `throttle`.
-    async fn count_receivers(&self, database: u16, channel: &Bytes, throttle: &Throttle) -> usize {
-        let candidates = self.read_tenants(|tenants| tenants.candidate_tenants(database, channel));
-        let mut receivers = 0;
-        for quota_key in candidates.await.unwrap_or_default() {
-            throttle.acquire_time_slice(0).await;
-            let counting =
-                self.read_tenants(|tenants| tenants.count_receivers(&quota_key, database, channel));
-            let Some((count, steps)) = counting.await else {
-                break;
-            };
-            throttle.charge(steps);
-            receivers += count;
-        }
-        receivers
     }
 }
 
@@ -350,13 +293,10 @@ impl ChannelRegistry {
         // Count the receivers before publishing, because a receiver may unsubscribe as soon as it
         // has the message.
         let throttle = self.accounts.account_for(&caller.backend).throttle;
-        let mut receivers = 0;
-        let registries = Arc::clone(&self.machine.lock());
-        for registry in registries.iter().filter_map(Weak::upgrade) {
-            receivers += registry
-                .count_receivers(database, &channel, &throttle)
-                .await;
-        }
+        let receivers = self
+            .machine
+            .count_receivers(database, &channel, &throttle)
+            .await;
         yield_budget.record_work(payload.len()).await;
         let payload = Bytes::copy_from_slice(payload);
         let bucket = bucket_name(database);

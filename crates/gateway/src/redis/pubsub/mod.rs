@@ -5,6 +5,7 @@
 
 pub(super) mod channels;
 mod keyspace;
+pub(super) mod receivers;
 pub(super) mod subscriber;
 pub(super) mod subscriptions;
 mod tenants;

@@ -62,7 +62,7 @@ pub(super) struct Subscription {
     pub(crate) name: Bytes,
     /// Clients that may read this database may see the channel or pattern in `PUBSUB`.
     pub(crate) database: u16,
-    pub(crate) pattern: Option<Pattern>,
+    pub(crate) pattern: Option<Arc<Pattern>>,
     /// The tasks that forward keyspace notifications to this subscription.
     pub(super) reporters: JoinSet<()>,
     pub(crate) _memory: ResourcePermit,
@@ -134,25 +134,39 @@ impl Subscriber {
         self.must_close.notify_one();
         self.wakeup.notify_one();
     }
-}
 
-impl Subscription {
-    /// Whether this subscription should receive a message. For a channel subscription (not a
-    /// pattern), the caller must first check that the channel name matches.
-    pub(super) fn matches(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
-        if !self.subscriber.may_read(database) {
+    /// Whether a subscription with this `pattern` should receive a message. For a channel
+    /// subscription (no pattern), the caller must first check that the channel name matches.
+    pub(super) fn wants(
+        &self,
+        pattern: Option<&Pattern>,
+        database: u16,
+        channel: &[u8],
+        budget: &mut Budget,
+    ) -> bool {
+        if !self.may_read(database) {
             return false;
         }
-        let Some(pattern) = &self.pattern else {
+        let Some(pattern) = pattern else {
             return true;
         };
         let visited = budget.spend_steps(Budget::STEPS_PER_NAME);
         let matches = visited.and_then(|()| pattern.matches(channel, budget));
         matches.unwrap_or_else(|_| {
-            let reason = "per-client pattern matching limit exceeded";
-            self.subscriber.close(Error::TooLarge, reason);
+            self.close(
+                Error::TooLarge,
+                "per-client pattern matching limit exceeded",
+            );
             false
         })
+    }
+}
+
+impl Subscription {
+    /// Whether this subscription should receive a message (see [`Subscriber::wants`]).
+    pub(super) fn matches(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
+        let pattern = self.pattern.as_deref();
+        self.subscriber.wants(pattern, database, channel, budget)
     }
 
     /// Queues a message.

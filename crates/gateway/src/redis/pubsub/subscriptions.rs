@@ -18,8 +18,9 @@ use tokio::time::timeout;
 
 use super::channels::{ChannelRegistry, WAIT_TIMEOUT, parse_channel_name};
 use super::keyspace::{keyspace_channel_prefix, parse_keyspace_target};
+use super::receivers::{SubscriptionKey, TENANT_STEPS};
 use super::subscriber::{PayloadPermit, Subscriber, Subscription};
-use super::tenants::{FIRST_PATTERN, SubscriptionKey, TENANT_STEPS};
+use super::tenants::FIRST_PATTERN;
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::databases::bucket_name;
 use crate::redis::store::errors::error_from_rejection;
@@ -264,7 +265,7 @@ impl Subscriptions {
                 subscriber: Arc::clone(subscriber),
                 name: name.clone(),
                 database,
-                pattern: pattern.transpose()?,
+                pattern: pattern.transpose()?.map(Arc::new),
                 reporters: JoinSet::new(),
                 _memory: memory,
             };

@@ -8,6 +8,7 @@
 use std::collections::btree_map::Range;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use bytes::Bytes;
 use quorate_protocol::SubscriptionFilter;
@@ -17,21 +18,15 @@ use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::keyspace::keyspace_channel_database;
+use super::receivers::{GroupId, Receivers, SEND_STEPS, SubscriptionKey, TENANT_STEPS};
 use super::subscriber::{PayloadPermit, Subscriber, Subscription};
 use crate::shared::resource_pool::{QuotaKey, ResourcePermit, ResourcePool};
 
-/// The work budget for matching one message against one tenant's patterns, about a millisecond.
-pub(super) const TENANT_STEPS: usize = 1 << 19;
-/// The work budget charged for passing a message to one tenant or subscriber.
-const SEND_STEPS: usize = 4 * Budget::STEPS_PER_ITEM;
 /// The memory charged per message, in addition to its channel and payload.
 const MESSAGE_BYTES: usize = 256;
 /// The memory charged per entry in a tenant's message queue.
 const PLACE_BYTES: usize = 16;
 
-/// Identifies a subscription: whether it is a pattern, the channel or pattern, and the subscriber
-/// id.
-pub(super) type SubscriptionKey = (bool, Bytes, i64);
 /// A key that sorts after all channel subscriptions, and before all pattern subscriptions.
 pub(super) const FIRST_PATTERN: SubscriptionKey = (true, Bytes::new(), 0);
 /// Channels or patterns, each with its number of subscribers.
@@ -41,7 +36,8 @@ pub(super) type SubscriberCounts = Vec<(Bytes, u32)>;
 pub(super) struct TenantRegistry {
     all: HashMap<QuotaKey, Tenant>,
     /// The tenants that subscribe to each channel. `None` stands for any pattern.
-    index: BTreeSet<(Option<Bytes>, QuotaKey)>,
+    index: BTreeSet<GroupId>,
+    receivers: Arc<Receivers>,
     /// The memory pool for all queues. A message is charged once, because the queues share it.
     memory: Arc<ResourcePool>,
 }
@@ -49,7 +45,7 @@ pub(super) struct TenantRegistry {
 struct Tenant {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     /// A bit for each database that any of the tenant's subscribers may read, or could read before.
-    readable: u16,
+    readable: Arc<AtomicU16>,
     queue: VecDeque<Arc<Message>>,
     queue_bytes: usize,
     has_messages: Arc<Notify>,
@@ -75,7 +71,7 @@ impl Tenant {
         let has_messages = Arc::new(Notify::new());
         Tenant {
             subscriptions: BTreeMap::new(),
-            readable: 0,
+            readable: Arc::default(),
             queue: VecDeque::new(),
             queue_bytes: 0,
             _task: AbortOnDropHandle::new(spawn(Arc::clone(&has_messages))),
@@ -83,8 +79,13 @@ impl Tenant {
         }
     }
 
+    fn allow_reads_of(&self, subscriber: &Subscriber) {
+        let databases = subscriber.readable_databases();
+        self.readable.fetch_or(databases, Ordering::Relaxed);
+    }
+
     fn may_read(&self, database: u16) -> bool {
-        self.readable & (1 << database) != 0
+        self.readable.load(Ordering::Relaxed) & (1 << database) != 0
     }
 
     /// Returns the subscriptions to a channel, or all pattern subscriptions if `channel` is `None`.
@@ -139,7 +140,7 @@ impl Tenant {
     fn drop_queue(&mut self) {
         self.queue = VecDeque::new();
         self.queue_bytes = 0;
-        self.readable = 0;
+        self.readable.store(0, Ordering::Relaxed);
         for subscription in self.subscriptions.values() {
             let reason = "per-client message delivery limit exceeded";
             subscription.subscriber.close(Error::OutOfMemory, reason);
@@ -148,10 +149,11 @@ impl Tenant {
 }
 
 impl TenantRegistry {
-    pub(super) fn new(queue_bytes_max: usize) -> TenantRegistry {
+    pub(super) fn new(queue_bytes_max: usize, receivers: Arc<Receivers>) -> TenantRegistry {
         TenantRegistry {
             all: HashMap::new(),
             index: BTreeSet::new(),
+            receivers,
             memory: ResourcePool::new(queue_bytes_max, 0, 0, None),
         }
     }
@@ -187,13 +189,15 @@ impl TenantRegistry {
     ) {
         let subscriber = &subscription.subscriber;
         let quota_key = subscriber.account.quota_key.clone();
-        self.index
-            .insert((channel_index_key(&key), quota_key.clone()));
+        let group = (channel_index_key(&key), quota_key.clone());
+        self.index.insert(group.clone());
         let tenant = self
             .all
             .entry(quota_key)
             .or_insert_with(|| Tenant::start(spawn));
-        tenant.readable |= subscriber.readable_databases();
+        tenant.allow_reads_of(subscriber);
+        self.receivers
+            .insert(group, key.clone(), &subscription, &tenant.readable);
         tenant.subscriptions.insert(key, subscription);
     }
 
@@ -201,7 +205,7 @@ impl TenantRegistry {
     /// token.
     pub(super) fn on_authorized(&mut self, subscriber: &Subscriber) {
         if let Some(tenant) = self.all.get_mut(&subscriber.account.quota_key) {
-            tenant.readable |= subscriber.readable_databases();
+            tenant.allow_reads_of(subscriber);
         }
     }
 
@@ -209,14 +213,11 @@ impl TenantRegistry {
         let Some(tenant) = self.all.get_mut(quota_key) else {
             return;
         };
+        let group = (channel_index_key(key), quota_key.clone());
+        self.receivers.remove(&group, key);
         tenant.subscriptions.remove(key);
-        if tenant
-            .subscriptions_to(channel_index_key(key).as_ref())
-            .next()
-            .is_none()
-        {
-            self.index
-                .remove(&(channel_index_key(key), quota_key.clone()));
+        if tenant.subscriptions_to(group.0.as_ref()).next().is_none() {
+            self.index.remove(&group);
         }
         if tenant.subscriptions.is_empty() {
             self.all.remove(quota_key);
@@ -230,26 +231,12 @@ impl TenantRegistry {
     }
 
     /// Returns the tenants that may have a subscription that matches a message.
-    pub(super) fn candidate_tenants(&self, database: u16, channel: &Bytes) -> BTreeSet<QuotaKey> {
+    fn candidate_tenants(&self, database: u16, channel: &Bytes) -> BTreeSet<QuotaKey> {
         self.subscribed_tenants(Some(channel.clone()))
             .chain(self.subscribed_tenants(None))
             .filter(|quota_key| self.all[*quota_key].may_read(database))
             .cloned()
             .collect()
-    }
-
-    /// Returns how many of a tenant's subscriptions match a message, and the work budget spent.
-    pub(super) fn count_receivers(
-        &self,
-        quota_key: &QuotaKey,
-        database: u16,
-        channel: &Bytes,
-    ) -> (usize, usize) {
-        let found = self
-            .all
-            .get(quota_key)
-            .map(|tenant| tenant.matching_subscriptions(database, channel));
-        found.map_or((0, 0), |(receivers, steps)| (receivers.len(), steps))
     }
 
     /// Adds a message to the queues of all tenants that may match it. Returns the work budget
