@@ -356,11 +356,31 @@ fn a_node_that_hangs_before_its_turn_is_skipped() {
     let [a, b] = ["a", "b"].map(|name| machine.start(name));
     let _first = b.submit("{t}first");
     let commit = machine.expect("b: {t}first");
-    let _waiting = a.enqueue("{t}a");
+    let mut waiting = a.enqueue("{t}a");
     let _other = a.submit("other");
-    let _release = machine.expect("a: other").hang();
+    let release = machine.expect("a: other").hang();
     commit.resume(Step::Succeed);
     assert_takes_over(&machine, &b);
+
+    drop(release);
+    let reply = waiting.reply();
+    assert!(reply.ends_with("no changes were applied"), "{reply}");
+}
+
+#[test]
+fn a_slow_first_read_does_not_end_the_batch() {
+    let machine = Machine::new();
+    let [a, b, c] = ["a", "b", "c"].map(|name| machine.start(name));
+    let _clients = start_shared_batch(&machine, &a, &b, "{t}held");
+    let read = machine.expect("a: read");
+    // An eviction on another hash tag takes longer than a time slice.
+    let _hung = c.submit("{u}c");
+    let _release = machine.expect("c: {u}c").hang();
+    let _later = b.submit("{u}b");
+    machine.expect("b: {u}b").resume(Step::Succeed);
+
+    read.resume(Step::Succeed);
+    machine.expect("a: {t}b {t}held").resume(Step::Succeed);
 }
 
 #[test]

@@ -104,14 +104,15 @@ impl<'a> Batch<'a> {
             self.hash_tag.cloned(),
             policy.takes_reservation,
         );
-        let results = self.run_transactions(&mut read_set, pool).await;
+        let results = self
+            .run_transactions(&mut read_set, pool, policy.takes_reservation)
+            .await;
         let count = results.len();
         let extra_reads = read_set.read_count().saturating_sub(count);
         let has_writes = read_set.has_writes();
-        let commit = match before_commit() {
-            Ok(()) => read_set.commit().await,
-            Err(error) => Err(error),
-        };
+        let mut is_sent = false;
+        let before_send = || before_commit().inspect(|()| is_sent = true);
+        let commit = read_set.commit_if(before_send).await;
         if !matches!(commit, Ok(CommitOutcome::Done)) {
             for (transaction, result) in self.transactions.iter().zip(&results) {
                 let replies = result.as_ref().ok().and_then(Option::as_ref);
@@ -143,6 +144,13 @@ impl<'a> Batch<'a> {
                 policy.transactions_max = count / 2;
                 Vec::new()
             }
+            // Only this node has failed, for example to get a permit. A sibling can run the rest.
+            Err(error) if !is_sent => {
+                let own = self.transactions[..count]
+                    .iter()
+                    .take_while(|t| self.is_own(t));
+                vec![Err(error); own.count()]
+            }
             Ok(CommitOutcome::TooLarge(error)) | Err(error) => vec![Err(error); count],
         };
         BatchOutcome {
@@ -151,14 +159,21 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Whether a transaction belongs to the frontend that runs the batch.
+    fn is_own(&self, transaction: &OptimisticTransaction) -> bool {
+        Arc::ptr_eq(
+            &transaction.caller.context,
+            &self.transactions[0].caller.context,
+        )
+    }
+
     /// Checks a sibling's transaction against the credentials of its own node. The batch reads with
     /// the first transaction's token, and the nodes may not have seen the same revocations yet.
     fn authorize_reads(&self, transaction: &OptimisticTransaction) -> Result<(), Error> {
-        let caller = &transaction.caller;
-        if Arc::ptr_eq(&caller.context, &self.transactions[0].caller.context) {
+        if self.is_own(transaction) {
             return Ok(());
         }
-        caller.check_reads()
+        transaction.caller.check_reads()
     }
 
     /// Runs transactions from the front of the batch, at least one.
@@ -166,11 +181,14 @@ impl<'a> Batch<'a> {
         &self,
         read_set: &mut ReadSet<'_>,
         pool: &Pool,
+        has_reservation: bool,
     ) -> Vec<TransactionResult> {
         let transactions = self.transactions.iter().map(Arc::as_ref);
         let mut results = Vec::new();
         let mut runner = None;
-        let slice_end = Instant::now() + SLICE_MAX;
+        // The first transaction waits for the read and a child process, which can take a whole
+        // slice. That time counts only if a reservation is running out meanwhile.
+        let mut slice_start = has_reservation.then(Instant::now);
         for (index, transaction) in transactions.clone().enumerate() {
             let mut keys = transaction.keys().take(AHEAD_MAX);
             if self.hash_tag.is_some() && keys.any(|key| !read_set.has_read(key)) {
@@ -190,7 +208,7 @@ impl<'a> Batch<'a> {
             let error = match result {
                 Ok(replies) => {
                     results.push(Ok(replies));
-                    if Instant::now() > slice_end {
+                    if slice_start.get_or_insert_with(Instant::now).elapsed() > SLICE_MAX {
                         break;
                     }
                     continue;

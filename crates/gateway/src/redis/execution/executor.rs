@@ -58,7 +58,10 @@ impl Executor {
             tokio::spawn(run_queue::schedule_in_current_connection(serve));
         };
         let id = (script_owner(&caller), hash_tag);
-        queues.submit(id, self.frontend, transactions, start).await
+        let (results, extra_reads) = queues.submit(id, self.frontend, transactions, start).await;
+        // The connection waits for its quota, because a wait during the turn would delay siblings.
+        charge_reads(&caller, extra_reads).await;
+        results
     }
 
     /// Runs a transaction without a queue, until it has a result.
@@ -84,11 +87,9 @@ impl Executor {
             while let Some((transactions, mut policy)) = turn.start_batch(is_ready()) {
                 let batch = Batch::new(Some(turn.hash_tag()), &transactions);
                 let outcome = batch.run(&mut policy, &self.scripts.pool, check_turn).await;
-                let payer = Arc::clone(&transactions[0].caller);
                 // The transactions keep the memory of their pipelines reserved.
                 drop(transactions);
-                turn.end_batch(outcome.results, policy);
-                charge_reads(&payer, outcome.extra_reads).await;
+                turn.end_batch(outcome, policy);
             }
         };
         let renewing = async {

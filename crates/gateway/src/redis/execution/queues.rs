@@ -19,14 +19,16 @@ use quorate_script::Owner;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::batch::{BatchPolicy, TransactionResult};
+use super::batch::{BatchOutcome, BatchPolicy, TransactionResult};
 use super::transaction::OptimisticTransaction;
 
 /// How often a turn is renewed, and how often a waiting connection checks it.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(400);
-/// How long a turn lasts without a renewal. It must be well below the transaction timeout, so that
-/// the transactions behind a hung node still run.
-const LEASE_TIME: Duration = Duration::from_millis(1_500);
+/// How long a turn lasts without a renewal. An eviction follows one [`RENEWAL_INTERVAL`] later. The
+/// sum must be well below the transaction timeout, so that the transactions behind a hung node run.
+const LEASE_TIME: Duration = Duration::from_millis(1_100);
+/// The minimum time between two warnings about evictions.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Identifies a transaction queue by its owner (credential and bucket) and hash tag.
 pub(super) type QueueId = (Owner, Bytes);
@@ -44,6 +46,8 @@ struct QueueTable {
     queues: HashMap<QueueId, Queue>,
     /// The number of turns taken so far.
     turns: u64,
+    /// When an eviction was last logged.
+    warned_at: Option<Instant>,
 }
 
 struct Queue {
@@ -52,10 +56,44 @@ struct Queue {
     running: usize,
     /// The frontend that has the turn.
     frontend: FrontendId,
-    /// The number of the [`Turn`]. `None` until the frontend takes it.
-    turn: Option<u64>,
-    renewed_at: Instant,
+    turn: TurnState,
+    lease: Lease,
     policy: BatchPolicy,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TurnState {
+    /// No connection of the frontend has taken the turn yet.
+    Offered,
+    /// The [`Turn`] with this number exists.
+    Taken(u64),
+}
+
+#[derive(Clone, Copy)]
+enum Lease {
+    RenewedAt(Instant),
+    /// A sibling noticed at this time that a renewal is missing.
+    OverdueAt(Instant),
+}
+
+impl Lease {
+    fn new() -> Lease {
+        Lease::RenewedAt(Instant::now())
+    }
+
+    /// Returns whether the lease has ended. That takes two checks, because after a pause of the
+    /// whole process, the first one may come before a healthy frontend could renew.
+    fn check_expiry(&mut self, now: Instant) -> bool {
+        match *self {
+            Lease::RenewedAt(time) => {
+                if now.duration_since(time) > LEASE_TIME {
+                    *self = Lease::OverdueAt(now);
+                }
+                false
+            }
+            Lease::OverdueAt(time) => now.duration_since(time) >= RENEWAL_INTERVAL,
+        }
+    }
 }
 
 struct QueuedTransaction {
@@ -64,13 +102,32 @@ struct QueuedTransaction {
     /// Tells the connection that its frontend has the turn.
     wakeup: Arc<Notify>,
     /// Dropping it reports an unknown outcome.
-    reply_to: oneshot::Sender<TransactionResult>,
+    reply_to: oneshot::Sender<Completion>,
+    /// The extra reads of the batches that began with this transaction.
+    extra_reads: usize,
+}
+
+/// A transaction's result, and the key reads that its client has yet to be charged for.
+type Completion = (TransactionResult, usize);
+
+impl QueuedTransaction {
+    fn complete(self, result: TransactionResult) {
+        // Ignore a send error, which means that the connection's node has stopped.
+        let _ = self.reply_to.send((result, self.extra_reads));
+    }
 }
 
 /// The error for the transactions of a frontend that has lost its turn.
 pub(super) fn turn_lost() -> Error {
     let message = "outcome unknown: the node that ran the transaction stopped or did not respond";
     Error::Unconfirmed(message.into())
+}
+
+/// The error for the transactions of an evicted frontend that were in no batch.
+fn not_started() -> Error {
+    let message = "script or transaction not started: the node did not respond in time; no \
+                   changes were applied";
+    Error::Unavailable(message.into())
 }
 
 impl TransactionQueues {
@@ -80,14 +137,15 @@ impl TransactionQueues {
     }
 
     /// Queues one connection's transactions, and waits for their results. Calls `start` whenever
-    /// the connection takes the turn for its frontend.
+    /// the connection takes the turn for its frontend. Also returns the key reads that the
+    /// connection must be charged for.
     pub(super) async fn submit(
         self: &Arc<Self>,
         id: QueueId,
         frontend: FrontendId,
         transactions: Vec<OptimisticTransaction>,
         start: impl Fn(Turn),
-    ) -> Vec<TransactionResult> {
+    ) -> (Vec<TransactionResult>, usize) {
         let mut waiter = Waiter {
             queues: self,
             id,
@@ -100,6 +158,7 @@ impl TransactionQueues {
             start(turn);
         }
         let mut results = Vec::with_capacity(receivers.len());
+        let mut extra_reads = 0;
         for mut receiver in receivers {
             let result = loop {
                 tokio::select! {
@@ -108,15 +167,18 @@ impl TransactionQueues {
                     () = waiter.wakeup.notified() => {}
                     () = tokio::time::sleep(RENEWAL_INTERVAL) => {}
                 }
+                waiter.evict_stalled_sibling();
                 let turn = waiter.try_take_turn(&mut self.lock());
                 if let Some(turn) = turn {
                     start(turn);
                 }
             };
-            results.push(result.unwrap_or_else(|_| Err(turn_lost())));
+            let (result, reads) = result.unwrap_or_else(|_| (Err(turn_lost()), 0));
+            results.push(result);
+            extra_reads += reads;
         }
         waiter.is_done = true;
-        results
+        (results, extra_reads)
     }
 }
 
@@ -140,18 +202,22 @@ impl QueueTable {
             return;
         };
         queue.frontend = first.frontend;
-        queue.turn = None;
-        queue.renewed_at = Instant::now();
+        queue.turn = TurnState::Offered;
+        queue.lease = Lease::new();
         first.wakeup.notify_one();
     }
 }
 
 impl Queue {
-    /// Removes the matching transactions, except those of the batch in flight.
-    fn remove_waiting(&mut self, matches: impl Fn(&QueuedTransaction) -> bool) {
-        let mut waiting = self.transactions.split_off(self.running);
-        waiting.retain(|queued| !matches(queued));
-        self.transactions.append(&mut waiting);
+    /// Removes and returns the matching transactions, except those of the batch in flight.
+    fn remove_waiting(
+        &mut self,
+        matches: impl Fn(&QueuedTransaction) -> bool,
+    ) -> VecDeque<QueuedTransaction> {
+        let waiting = self.transactions.drain(self.running..);
+        let (removed, mut kept) = waiting.partition(matches);
+        self.transactions.append(&mut kept);
+        removed
     }
 }
 
@@ -170,7 +236,7 @@ impl Waiter<'_> {
     fn enqueue(
         &self,
         transactions: Vec<OptimisticTransaction>,
-    ) -> (Vec<oneshot::Receiver<TransactionResult>>, Option<Turn>) {
+    ) -> (Vec<oneshot::Receiver<Completion>>, Option<Turn>) {
         let queued = transactions.into_iter().map(|transaction| {
             let (reply_to, receiver) = oneshot::channel();
             let queued = QueuedTransaction {
@@ -178,6 +244,7 @@ impl Waiter<'_> {
                 frontend: self.frontend,
                 wakeup: Arc::clone(&self.wakeup),
                 reply_to,
+                extra_reads: 0,
             };
             (queued, receiver)
         });
@@ -188,31 +255,57 @@ impl Waiter<'_> {
             transactions: VecDeque::new(),
             running: 0,
             frontend: self.frontend,
-            turn: None,
-            renewed_at: Instant::now(),
+            turn: TurnState::Offered,
+            lease: Lease::new(),
             policy: BatchPolicy::default(),
         });
         queue.transactions.append(&mut transactions);
         (receivers, self.try_take_turn(&mut table))
     }
 
-    /// Takes the turn if it is offered to this frontend. Evicts a sibling whose lease has expired.
+    /// Passes the turn on if a sibling has it, and its lease has ended.
+    fn evict_stalled_sibling(&self) {
+        let now = Instant::now();
+        let mut table = self.queues.lock();
+        let Some(queue) = table.queues.get_mut(&self.id) else {
+            return;
+        };
+        let stalled = queue.frontend;
+        if stalled == self.frontend || !queue.lease.check_expiry(now) {
+            return;
+        }
+        let unknown = queue.running;
+        // Reject its other transactions, because each could bring it another turn.
+        let rejected = queue.remove_waiting(|queued| queued.frontend == stalled);
+        table.pass_turn(&self.id);
+        table
+            .warned_at
+            .take_if(|time| now.duration_since(*time) > WARNING_INTERVAL);
+        let should_warn = table.warned_at.is_none();
+        table.warned_at.get_or_insert(now);
+        drop(table);
+        if should_warn {
+            tracing::warn!(
+                unknown,
+                rejected = rejected.len(),
+                "failed Redis transactions: another node of this machine did not respond; \
+                 suppressing repeats for a minute"
+            );
+        }
+        for queued in rejected {
+            queued.complete(Err(not_started()));
+        }
+    }
+
+    /// Takes the turn if it is offered to this frontend.
     fn try_take_turn(&self, table: &mut QueueTable) -> Option<Turn> {
         let queue = table.queues.get_mut(&self.id)?;
-        if queue.frontend != self.frontend {
-            if queue.renewed_at.elapsed() > LEASE_TIME {
-                // Remove its other transactions too, or it would get the next turn as well.
-                let stalled = queue.frontend;
-                queue.remove_waiting(|queued| queued.frontend == stalled);
-                table.pass_turn(&self.id);
-            }
-            return None;
-        }
-        if queue.turn.is_some() {
+        if queue.frontend != self.frontend || queue.turn != TurnState::Offered {
             return None;
         }
         table.turns += 1;
-        queue.turn = Some(table.turns);
+        queue.turn = TurnState::Taken(table.turns);
+        queue.lease = Lease::new();
         Some(Turn {
             queues: Arc::clone(self.queues),
             id: self.id.clone(),
@@ -231,7 +324,7 @@ impl Drop for Waiter<'_> {
             return;
         };
         queue.remove_waiting(|queued| Arc::ptr_eq(&queued.wakeup, &self.wakeup));
-        if queue.turn.is_none() && queue.frontend == self.frontend {
+        if queue.turn == TurnState::Offered && queue.frontend == self.frontend {
             table.pass_turn(&self.id);
         }
     }
@@ -252,7 +345,7 @@ impl Turn {
     /// Returns the queue, unless the turn was lost.
     fn queue<'a>(&self, table: &'a mut QueueTable) -> Option<&'a mut Queue> {
         let queue = table.queues.get_mut(&self.id)?;
-        (queue.turn == Some(self.number)).then_some(queue)
+        (queue.turn == TurnState::Taken(self.number)).then_some(queue)
     }
 
     /// Whether the frontend still has the turn.
@@ -263,7 +356,7 @@ impl Turn {
     /// Extends the lease.
     pub(super) fn renew(&self) {
         if let Some(queue) = self.queue(&mut self.queues.lock()) {
-            queue.renewed_at = Instant::now();
+            queue.lease = Lease::new();
         }
     }
 
@@ -289,14 +382,15 @@ impl Turn {
             .collect();
         queue.running = batch.len();
         if is_ready {
-            queue.renewed_at = Instant::now();
+            queue.lease = Lease::new();
         }
         Some((batch, queue.policy))
     }
 
     /// Ends a batch. Dequeues one transaction per result, and sends it that result. The others were
     /// not applied, and remain queued.
-    pub(super) fn end_batch(&self, results: Vec<TransactionResult>, policy: BatchPolicy) {
+    pub(super) fn end_batch(&self, outcome: BatchOutcome, policy: BatchPolicy) {
+        let results = outcome.results;
         let finished: Vec<_> = {
             let mut table = self.queues.lock();
             let Some(queue) = self.queue(&mut table) else {
@@ -304,11 +398,11 @@ impl Turn {
             };
             queue.running = 0;
             queue.policy = policy;
+            queue.transactions[0].extra_reads += outcome.extra_reads;
             queue.transactions.drain(..results.len()).collect()
         };
         for (queued, result) in finished.into_iter().zip(results) {
-            // Ignore a send error, which means that the connection's node has stopped.
-            let _ = queued.reply_to.send(result);
+            queued.complete(result);
         }
     }
 }
@@ -319,5 +413,19 @@ impl Drop for Turn {
         if self.queue(&mut table).is_some() {
             table.pass_turn(&self.id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_ends_only_if_it_stays_overdue() {
+        let mut lease = Lease::new();
+        let after_pause = Instant::now() + 10 * LEASE_TIME;
+        assert!(!lease.check_expiry(after_pause));
+        assert!(!lease.check_expiry(after_pause + RENEWAL_INTERVAL / 2));
+        assert!(lease.check_expiry(after_pause + RENEWAL_INTERVAL));
     }
 }

@@ -358,6 +358,15 @@ impl<'a> ReadSet<'a> {
     /// # Errors
     /// If the request failed. The error states whether the changes may have been stored.
     pub(super) async fn commit(self) -> Result<CommitOutcome, Error> {
+        self.commit_if(|| Ok(())).await
+    }
+
+    /// Like [`ReadSet::commit`], but calls `before_send` once it has waited for its permits. If
+    /// that fails, nothing is sent.
+    pub(super) async fn commit_if(
+        self,
+        before_send: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<CommitOutcome, Error> {
         let has_writes = self.has_writes();
         if self.writes.is_empty() && !self.has_combined {
             self.end_reservation().await;
@@ -386,6 +395,7 @@ impl<'a> ReadSet<'a> {
             })
         });
         let keys = keys.collect::<Result<_, Error>>()?;
+        before_send()?;
         let memory = self.memory;
         let response = if has_writes {
             store.write(keys, self.reservation, memory).await
