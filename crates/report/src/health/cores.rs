@@ -32,8 +32,9 @@ pub(crate) fn unused_cores_note(status: &ClusterStatus, layout: &Layout) -> Opti
     }
     let message = format!(
         "Unused cores on {}: the nodes are busy, and each uses only one core. To add nodes, run \
-         `quorate grow DIR --nodes-per-machine {suggested}` with the cluster directory.",
-        machine_names.join(", ")
+         `quorate grow DIR --nodes-per-machine {suggested} {}` with the cluster directory.",
+        machine_names.join(", "),
+        machine_names.join(" ")
     );
     Some(Warning::new(WarningCode::UnusedCores, message).with_nodes(&node_names))
 }
@@ -118,7 +119,8 @@ mod tests {
         for (cores, memory_gib, count) in [(2, 64, 2), (16, 64, 16), (16, 4, 4), (64, 64, 25)] {
             let note = note(None, 70, cores, memory_gib).unwrap();
             assert!(note.contains("on node-1, node-2, node-3:"), "{note}");
-            assert!(note.contains(&format!("per-machine {count}`")), "{note}");
+            let arguments = format!("per-machine {count} node-1 node-2 node-3`");
+            assert!(note.contains(&arguments), "{note}");
         }
     }
 
