@@ -136,20 +136,13 @@ pub(super) fn check_identities(nodes: &[NodeConfig]) -> Result<(), ConfigError> 
     let Some(first) = usable.next() else {
         return Ok(());
     };
-    for other in usable {
-        let difference = if other.layout.cluster() != first.layout.cluster() {
-            "clusters"
-        } else if other.own.machine_name() != first.own.machine_name() {
-            "machines"
-        } else {
-            continue;
-        };
+    if let Some(other) = usable.find(|node| node.layout.cluster() != first.layout.cluster()) {
         return Err(ConfigError::Value {
             origin: SettingSource::File(first.config.file.clone()),
             key: key.to_owned(),
             value: address.to_string(),
             reason: format!(
-                "{} and {} belong to different {difference}, so they cannot share an address; \
+                "{} and {} belong to different clusters, so they cannot share an address; \
                  run them from separate files",
                 first.own.name, other.own.name
             ),

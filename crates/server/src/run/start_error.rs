@@ -37,10 +37,10 @@ pub enum StartError {
         /// The owner of the directory, and how to fix it.
         reason: String,
     },
-    /// The node would share a machine address with nodes of another cluster or machine.
+    /// The node would share a machine address with nodes of another cluster.
     #[error(
-        "node belongs to another cluster or machine than the others at this address; check its \
-         layout and node files"
+        "node belongs to another cluster than the others at this address; check its layout and \
+         node files"
     )]
     ForeignNode,
     /// The cluster has a feature level that this version does not support.

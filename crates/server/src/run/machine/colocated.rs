@@ -22,7 +22,8 @@ const HANGS_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct ColocatedNodes {
     nodes: Vec<ColocatedNode>,
-    /// The machines of the nodes, by cluster and machine name.
+    /// The machines of the nodes, by cluster and machine name. The name is empty for nodes that
+    /// share a machine address, because their files may have an outdated one.
     machines: Mutex<BTreeMap<(ClusterId, String), Arc<Machine>>>,
     /// Set before the machine addresses are served. Other processes do not need its thread.
     pub(super) encoder: OnceLock<MachineEncoder>,
@@ -110,17 +111,22 @@ impl ColocatedNodes {
 
     /// Returns the state that a node shares with its siblings.
     pub(crate) fn machine_of(&self, node: &ValidatedConfig) -> Arc<Machine> {
-        let key = (node.layout.cluster(), node.own.machine_name().to_owned());
+        let name = if node.config.machine.is_empty() {
+            node.own.machine_name()
+        } else {
+            ""
+        };
+        let key = (node.layout.cluster(), name.to_owned());
         let mut machines = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(machines.entry(key).or_default())
     }
 
-    /// Whether a node belongs to another cluster or machine than those that have run so far.
+    /// Whether a node belongs to another cluster than those that have run so far.
     pub(crate) fn is_foreign(&self, node: &ValidatedConfig) -> bool {
         let machines = self.machines.lock().unwrap_or_else(PoisonError::into_inner);
-        machines.keys().any(|(cluster, machine)| {
-            *cluster != node.layout.cluster() || machine != node.own.machine_name()
-        })
+        machines
+            .keys()
+            .any(|(cluster, _)| *cluster != node.layout.cluster())
     }
 
     /// Shows a node to the others until the result is dropped, which a panic also does.

@@ -1,7 +1,7 @@
 //! Makes the nodes of a machine look like one server.
 //!
-//! *Colocated* nodes share a process. *Siblings* also share a cluster and a machine name, unlike
-//! the nodes of `quorate dev`, each of which simulates a machine.
+//! *Colocated* nodes share a process. *Siblings* also share a cluster and a machine address or
+//! name, unlike the nodes of `quorate dev`, each of which simulates a machine.
 //!
 //! - `colocated` lists the nodes of the process. `active` is what a running one shows to others.
 //! - `acceptor` distributes the connections of the machine's addresses, and `serving` serves them.

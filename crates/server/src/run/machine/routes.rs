@@ -100,6 +100,8 @@ impl Routes {
 
 impl PartitionRoutes {
     fn new(layout: &Layout, own: &NodeSpec, colocated: &ColocatedNodes) -> PartitionRoutes {
+        // The node's files keep the machine name from before a `cluster relocate`.
+        let own = layout.node(own.id).unwrap_or(own);
         let on_machine: BTreeMap<_, _> = layout
             .nodes()
             .iter()
