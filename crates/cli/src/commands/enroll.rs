@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_server::{EnrollOptions, Membership};
 
+use super::cluster::bare_machine_name;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -62,7 +63,7 @@ impl EnrollArgs {
             name: self.name,
             region: self.region,
             zone: self.zone,
-            machine: self.machine,
+            machine: self.machine.as_deref().map(bare_machine_name),
             weight: self.weight,
             host: self.host,
             port: self.port,

@@ -8,7 +8,7 @@ use quorate_ring::NodeId;
 use quorate_server::config::parse_size;
 use quorate_server::{GrowOptions, GrowReport, Membership};
 
-use super::cluster::MACHINE_PREFIX;
+use super::cluster::bare_machine_name;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -49,9 +49,7 @@ impl GrowArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let names = self.machines.iter();
         let mut options = GrowOptions {
-            machines: names
-                .map(|name| name.strip_prefix(MACHINE_PREFIX).unwrap_or(name).to_owned())
-                .collect(),
+            machines: names.map(|name| bare_machine_name(name)).collect(),
             nodes_per_machine: self.nodes_per_machine.into(),
             port: self.port,
             ..GrowOptions::default()
@@ -73,14 +71,18 @@ impl GrowArgs {
             })?;
             options.layouts = Some(layouts);
             for (machine, capacity) in &capacities {
-                let memory = capacity.memory_bytes;
-                options.memory_bytes.insert(machine.clone(), memory);
+                if let Some(capacity) = capacity {
+                    let memory = capacity.memory_bytes;
+                    options.memory_bytes.insert(machine.clone(), memory);
+                } else {
+                    options.outdated_machines.insert(machine.clone());
+                }
             }
         }
         super::certificates::warn_if_ca_is_external(&self.dir.join("ca"));
         let report = quorate_server::grow(&self.dir, &options).map_err(Failure::new)?;
         for machine in report.machines.iter().filter(|it| it.join.is_some()) {
-            if let Some(capacity) = capacities.get(&machine.name)
+            if let Some(Some(capacity)) = capacities.get(&machine.name)
                 && machine.node_count > capacity.cores as usize
             {
                 output::remark(&format!(
@@ -96,10 +98,10 @@ impl GrowArgs {
     }
 }
 
-/// Returns the layouts, and the resources of each machine that reports them.
+/// Returns the layouts, and the resources of each machine that responds. Version 0.2 has none.
 fn query_cluster(
     dir: &Path,
-) -> Result<(NodeLayoutStatus, BTreeMap<String, HostCapacity>), Failure> {
+) -> Result<(NodeLayoutStatus, BTreeMap<String, Option<HostCapacity>>), Failure> {
     let cluster = ClusterArgs {
         config: Some(dir.join("client.toml")),
         endpoints: Vec::new(),
@@ -111,7 +113,7 @@ fn query_cluster(
         let status = client.status().await.map_err(Failure::new)?;
         let capacities = status.nodes.iter().filter_map(|report| {
             let node = known.live.node(NodeId(report.id))?;
-            Some((node.machine_name().to_owned(), report.capacity?))
+            Some((node.machine_name().to_owned(), report.capacity))
         });
         let capacities = capacities.collect();
         Ok((known, capacities))

@@ -50,7 +50,7 @@ pub(crate) struct ForceStartArgs {
 
 impl CreateClusterArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let node = first_node(&self.config)?;
+        let node = oldest_node(&self.config)?;
         if let Some(file) = find_founding_evidence(&node).map_err(Failure::new)? {
             return Err(Failure::new(format!(
                 "cluster already exists (see {}); start the other nodes or, if all disks are \
@@ -64,17 +64,17 @@ impl CreateClusterArgs {
 
 impl ForceStartArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let node = first_node(&self.config)?;
+        let node = oldest_node(&self.config)?;
         let success = "was force-started";
         submit_marker(&node, StartMarker::ForceStart, success, format)
     }
 }
 
-/// Loads the configuration of the first node in the file. The machine's other nodes follow that
-/// node's decision to start.
-fn first_node(path: &Path) -> Result<NodeConfig, Failure> {
+/// Loads the configuration of the node with the lowest id, because later ones may not have joined.
+/// The machine's other nodes follow that node's decision to start.
+fn oldest_node(path: &Path) -> Result<NodeConfig, Failure> {
     let nodes = NodeConfig::load_all(path, environment(), BTreeMap::new());
-    Ok(nodes.map_err(Failure::new)?.remove(0))
+    Ok(NodeConfig::oldest(nodes.map_err(Failure::new)?).expect("a file has at least one node"))
 }
 
 /// Writes the start marker file for the node, and reports the node's response.

@@ -147,8 +147,17 @@ impl NodeConfig {
         check::check(self)
     }
 
-    /// Checks that the nodes behind a machine address belong to one cluster and one machine. It
-    /// skips nodes whose files are unusable, because those must not keep the others from starting.
+    /// Returns the node with the lowest id, which the machine has had for the longest time. Nodes
+    /// whose files are unusable come last.
+    #[must_use]
+    pub fn oldest(nodes: Vec<NodeConfig>) -> Option<NodeConfig> {
+        let id = |node: &NodeConfig| node.check().map_or(u64::MAX, |checked| checked.id.0);
+        nodes.into_iter().min_by_key(id)
+    }
+
+    /// Checks that the nodes behind a machine address belong to one cluster. Their machine names
+    /// may differ, because a node's files keep the name from before a `cluster relocate`. It skips
+    /// nodes whose files are unusable, because those must not keep the others from starting.
     ///
     /// # Errors
     ///

@@ -181,14 +181,13 @@ impl NodeConfig {
             .into_iter()
             .filter_map(|(key, size)| Some((key, size?)))
             .unzip();
-        let explicit = sizes.into_iter().fold(0, usize::saturating_add);
+        let explicit = sizes
+            .into_iter()
+            .fold(UNCACHED_BYTES, usize::saturating_add);
         let (bytes, keys) = match self.memory_bytes {
-            Some(budget) if budget >= explicit => (budget, vec!["memory_bytes"]),
-            Some(_) => (explicit, keys),
-            None => match explicit.saturating_add(UNCACHED_BYTES) {
-                ..=AUTO_MEMORY_BYTES_MIN => (AUTO_MEMORY_BYTES_MIN, Vec::new()),
-                bytes => (bytes, keys),
-            },
+            Some(budget) if keys.is_empty() || budget >= explicit => (budget, vec!["memory_bytes"]),
+            None if explicit <= AUTO_MEMORY_BYTES_MIN => (AUTO_MEMORY_BYTES_MIN, Vec::new()),
+            _ => (explicit, keys),
         };
         (bytes as u64, keys)
     }

@@ -20,6 +20,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of concurrent probes. Each one costs a handshake and a copy of the layout.
 const PROBES_MAX: usize = 16;
 
+/// Removes the optional [`MACHINE_PREFIX`] from the name of a machine.
+pub(crate) fn bare_machine_name(name: &str) -> String {
+    name.strip_prefix(MACHINE_PREFIX).unwrap_or(name).to_owned()
+}
+
 /// Returns the distinct nodes of all live layouts, starting with those of the newest layout.
 pub(super) fn live_nodes(live: &LiveLayouts) -> Vec<NodeSpec> {
     let all = live.all().rev().flat_map(|layout| layout.nodes());
@@ -33,7 +38,7 @@ pub(crate) fn nodes_named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a Node
     if let Some(node) = nodes.iter().find(|node| node.name == name) {
         return vec![node];
     }
-    let machine = name.strip_prefix(MACHINE_PREFIX).unwrap_or(name);
+    let machine = bare_machine_name(name);
     let on_machine = nodes.iter().filter(|node| node.machine_name() == machine);
     on_machine.collect()
 }

@@ -10,8 +10,8 @@ use quorate_ring::NodeSpec;
 use serde_json::json;
 
 use super::machines::{
-    current_nodes_named, describe_changes, live_nodes, nodes_named, probe_joining,
-    remark_if_ambiguous, without_members,
+    bare_machine_name, current_nodes_named, describe_changes, live_nodes, nodes_named,
+    probe_joining, remark_if_ambiguous, without_members,
 };
 use super::staged::{StagedChanges, description_file, join_change, read_nodes};
 use crate::commands::generation;
@@ -224,7 +224,7 @@ impl PlacementArgs {
                 weight: None,
                 region: self.region.clone(),
                 zone: self.zone.clone(),
-                machine: self.machine.clone(),
+                machine: self.machine.as_deref().map(bare_machine_name),
             };
             let changes = placed.map(|node| (node.name.clone(), change.clone()));
             stage(&client, format, changes.collect()).await

@@ -1,7 +1,7 @@
 //! Adds nodes to the files of existing machines. See decision 76.
 //!
 //! All machines are planned and checked before anything is written. A machine's configuration is
-//! replaced last, and a repeated run takes over the nodes that an interrupted one has registered.
+//! replaced last, and a repeated run takes over the nodes that an interrupted one has recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,11 +15,15 @@ use serde::Serialize;
 
 use super::enroll::{registered_nodes, unused_name};
 use super::files::{
-    ClusterFiles, InitError, create_staging_dir, io_error, move_into, register_node,
+    ClusterFiles, InitError, create_staging_dir, io_error, move_into, read_json, register_node,
 };
 use super::init::addresses;
 use super::members::{Membership, replace_file_like};
 use crate::config::{ConfigEditor, ConfigError, NodeAddresses, NodeConfig};
+
+/// The file in the cluster's directory that lists the nodes which [`grow()`] has planned, but not
+/// yet added to a configuration. The registry cannot tell them from the nodes of `enroll`.
+const UNFINISHED_FILE: &str = ".grow-unfinished.json";
 
 /// The machines to grow.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +36,8 @@ pub struct GrowOptions {
     pub port: Option<u16>,
     /// The memory of each machine, by machine name.
     pub memory_bytes: BTreeMap<String, u64>,
+    /// The machines that run version 0.2, which cannot read a grown configuration.
+    pub outdated_machines: BTreeSet<String>,
     /// The running cluster's layouts. Without them, the directory's membership record applies.
     pub layouts: Option<NodeLayoutStatus>,
 }
@@ -107,7 +113,7 @@ pub fn grow(dir: &Path, options: &GrowOptions) -> Result<GrowReport, InitError> 
         plans.push(planner.plan_machine(members)?);
     }
     let mut all_nodes = membership.members.clone();
-    all_nodes.extend(plans.iter().flat_map(|plan| &plan.joining).cloned());
+    all_nodes.extend(plans.iter().flat_map(MachinePlan::new_nodes).cloned());
     for plan in plans.iter().filter(|plan| !plan.added.is_empty()) {
         if membership.version > membership.layout().version() {
             return Err(InitError::Options(format!(
@@ -120,16 +126,34 @@ pub fn grow(dir: &Path, options: &GrowOptions) -> Result<GrowReport, InitError> 
     }
     let next = membership.layout().next(all_nodes)?;
 
+    let added = plans.iter().flat_map(|plan| &plan.added);
+    write_unfinished(
+        &dir,
+        &planner.unfinished.iter().chain(added).collect::<Vec<_>>(),
+    )?;
     for node in &planner.nodes[registered..] {
         register_node(&dir.join("ca"), node)?;
     }
     for plan in &plans {
         plan.write(&dir, &files)?;
     }
+    write_unfinished(&dir, &planner.unfinished.iter().collect::<Vec<_>>())?;
     Ok(GrowReport {
         machines: plans.iter().map(|plan| plan.report(&dir)).collect(),
         warnings: required_machine_warning(&next).into_iter().collect(),
     })
+}
+
+/// Replaces the [`UNFINISHED_FILE`], or removes it if there are no such nodes.
+fn write_unfinished(dir: &Path, nodes: &[&NodeSpec]) -> Result<(), InitError> {
+    let path = dir.join(UNFINISHED_FILE);
+    if !nodes.is_empty() {
+        let json = serde_json::to_string(nodes).expect("nodes are serializable");
+        replace_file_like(&path, &json, &dir.join("layout.json"))?;
+    } else if path.exists() {
+        fs::remove_file(&path).map_err(io_error("remove", &path))?;
+    }
+    Ok(())
 }
 
 impl From<ConfigError> for InitError {
@@ -189,8 +213,8 @@ struct Planner<'a> {
     options: &'a GrowOptions,
     /// The registered nodes, followed by those that have been planned.
     nodes: Vec<NodeSpec>,
-    /// The nodes of each valid configuration file in the directory.
-    configs: Vec<NodeConfig>,
+    /// The nodes that an interrupted run has left, and that no plan has taken over yet.
+    unfinished: Vec<NodeSpec>,
     /// The ports in use on any host, because two host names may refer to the same host.
     used_ports: BTreeSet<u16>,
 }
@@ -225,12 +249,24 @@ impl<'a> Planner<'a> {
             let shared = config.machine.iter().map(|(_, address)| address);
             used_ports.extend(own.chain(optional).chain(shared).map(|it| it.port()));
         }
+        let path = dir.join(UNFINISHED_FILE);
+        let mut unfinished: Vec<NodeSpec> = if path.exists() {
+            read_json(&path)?
+        } else {
+            Vec::new()
+        };
+        // The run may have stopped before it registered a node, or after it finished a machine.
+        unfinished.retain(|node| {
+            nodes.contains(node)
+                && is_waiting(membership, node)
+                && configs.iter().all(|config| config.name != node.name)
+        });
         Ok(Planner {
             dir,
             membership,
             options,
             nodes,
-            configs,
+            unfinished,
             used_ports,
         })
     }
@@ -251,39 +287,32 @@ impl<'a> Planner<'a> {
                 ))
             })?;
 
-        let enrolled = self.nodes.iter().filter(|node| {
-            node.machine_name() == machine
-                && !self.membership.is_member(node.id)
-                && !self.membership.is_removed(node.id)
-        });
-        let (mut joining, mut unused): (Vec<NodeSpec>, Vec<NodeSpec>) = enrolled
+        let waiting: Vec<NodeSpec> = self
+            .nodes
+            .iter()
+            .filter(|node| node.machine_name() == machine && config_of(node).is_some())
+            .filter(|node| is_waiting(self.membership, node))
             .cloned()
-            .partition(|node| config_of(node).is_some());
-        // A node that no file contains was registered by an interrupted run.
-        unused.retain(|node| {
-            let has_own_file = self.dir.join(format!("{}.toml", node.name)).exists();
-            !has_own_file && self.configs.iter().all(|config| config.name != node.name)
-        });
-        let mut unused = unused.into_iter();
-        let existing = members.len() + joining.len();
+            .collect();
+        let existing = members.len() + waiting.len();
         let missing = self.options.nodes_per_machine.saturating_sub(existing);
         if missing > 0 {
             self.share_addresses(&mut editor, template, template_config)?;
         }
         let mut added = Vec::new();
         for _ in 0..missing {
-            let node = match unused.next() {
-                Some(node) => node,
+            let is_here = |node: &NodeSpec| node.machine_name() == machine;
+            let node = match self.unfinished.iter().position(is_here) {
+                Some(index) => self.unfinished.remove(index),
                 None => self.plan_node(template)?,
             };
             let addresses = node_addresses(&node, template_config);
             editor.add_node(&node.name, &template.name, &addresses);
             added.push(node);
         }
-        joining.extend(added.iter().cloned());
         Ok(MachinePlan {
             members: members.iter().copied().cloned().collect(),
-            joining,
+            waiting,
             added,
             configs: editor.configs()?,
             text: editor.text(),
@@ -357,6 +386,11 @@ impl<'a> Planner<'a> {
     }
 }
 
+/// Whether a registered node has never joined the cluster.
+fn is_waiting(membership: &Membership, node: &NodeSpec) -> bool {
+    !membership.is_member(node.id) && !membership.is_removed(node.id)
+}
+
 fn port_of(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
 }
@@ -379,9 +413,9 @@ fn node_addresses(node: &NodeSpec, template: &NodeConfig) -> NodeAddresses {
 /// The new state of one machine.
 struct MachinePlan {
     members: Vec<NodeSpec>,
-    /// The nodes in the new configuration that are not members yet.
-    joining: Vec<NodeSpec>,
-    /// Those of `joining` that the old configuration lacks.
+    /// The nodes of the old configuration that have not joined yet.
+    waiting: Vec<NodeSpec>,
+    /// The nodes that this run adds to the configuration.
     added: Vec<NodeSpec>,
     path: PathBuf,
     /// The text of the new configuration.
@@ -395,6 +429,11 @@ impl MachinePlan {
         self.members[0].machine_name()
     }
 
+    /// The nodes of the new configuration that are not members.
+    fn new_nodes(&self) -> impl Iterator<Item = &NodeSpec> {
+        self.waiting.iter().chain(&self.added)
+    }
+
     fn description_file(&self, dir: &Path) -> PathBuf {
         dir.join(format!("{}.json", self.name()))
     }
@@ -406,10 +445,15 @@ impl MachinePlan {
     /// Checks that each node fits into an equal share of its host's memory.
     fn check_memory(&self, all_nodes: &[NodeSpec], options: &GrowOptions) -> Result<(), InitError> {
         let machine = self.name();
+        if options.outdated_machines.contains(machine) {
+            return Err(InitError::Options(format!(
+                "machine {machine} runs version 0.2, which cannot read the new file; upgrade it \
+                 first"
+            )));
+        }
         let Some(memory) = options.memory_bytes.get(machine) else {
             return Err(InitError::Options(format!(
-                "memory of machine {machine} unknown: it is down, or runs version 0.2, which \
-                 cannot read the new file; start or upgrade it first, or pass --memory"
+                "memory of machine {machine} unknown: it is down; start it, or pass --memory"
             )));
         };
         let address = &self.members[0].quic;
@@ -444,7 +488,7 @@ impl MachinePlan {
     }
 
     fn write(&self, dir: &Path, files: &ClusterFiles) -> Result<(), InitError> {
-        if self.joining.is_empty() {
+        if self.new_nodes().next().is_none() {
             return Ok(());
         }
         let staging = create_staging_dir(dir)?;
@@ -454,7 +498,7 @@ impl MachinePlan {
             }
         }
         move_into(staging.path(), dir)?;
-        let nodes: Vec<&NodeSpec> = self.members.iter().chain(&self.joining).collect();
+        let nodes: Vec<&NodeSpec> = self.members.iter().chain(self.new_nodes()).collect();
         let json = serde_json::to_string(&nodes).expect("nodes are serializable");
         let path = fs::canonicalize(&self.path).map_err(io_error("read", &self.path))?;
         replace_file_like(&self.description_file(dir), &format!("{json}\n"), &path)?;
@@ -471,7 +515,8 @@ impl MachinePlan {
             Some(http) => (http, first.machine.admin),
             None => (first.frontends.listen, first.frontends.admin_listen),
         };
-        let new_nodes = self.joining.iter().filter_map(|node| {
+        let new_count = self.new_nodes().count();
+        let new_nodes = self.new_nodes().filter_map(|node| {
             let config = self.config_of(node)?;
             Some(GrownNode {
                 name: node.name.clone(),
@@ -485,9 +530,9 @@ impl MachinePlan {
             name: self.name().to_owned(),
             host: host_of(&self.members[0].quic).to_owned(),
             config: self.path.clone(),
-            node_count: self.members.len() + self.joining.len(),
+            node_count: self.members.len() + new_count,
             new_nodes: new_nodes.collect(),
-            join: (!self.joining.is_empty()).then(|| self.description_file(dir)),
+            join: (new_count > 0).then(|| self.description_file(dir)),
             http,
             admin: admin.unwrap_or(http),
             redis: first.machine.redis.or(first.frontends.redis_listen),

@@ -1,3 +1,4 @@
+use quorate_protocol::{BootstrapThrottle, LiveLayouts};
 use tempfile::TempDir;
 
 use super::*;
@@ -130,19 +131,26 @@ fn a_machine_file_keeps_the_addresses_of_all_its_nodes() {
 fn a_repeated_or_resumed_run_has_the_same_result() {
     let dir = cluster(1);
     let file = dir.path().join("node-3.toml");
-    let old_text = fs::read(&file).unwrap();
+    // Interrupt the run before it replaces the last machine's configuration.
+    let obstacle = dir.path().join("node-3.json");
+    fs::create_dir(&obstacle).unwrap();
+    grow(dir.path(), &options(3)).unwrap_err();
+    fs::remove_dir(obstacle).unwrap();
+    fs::remove_dir_all(dir.path().join("node-9")).unwrap();
+    let finished_machine = GrowOptions {
+        machines: vec!["node-1".to_owned()],
+        ..options(3)
+    };
+    grow(dir.path(), &finished_machine).unwrap();
+
     let report = grow(dir.path(), &options(3)).unwrap();
+    let nodes = load(&file).into_iter();
+    let ids: Vec<u64> = nodes.map(|node| node.check().unwrap().id.0).collect();
+    assert_eq!(ids, [3, 8, 9]);
+    assert!(!dir.path().join(UNFINISHED_FILE).exists());
     let files = snapshot(dir.path());
     assert_eq!(grow(dir.path(), &options(3)).unwrap(), report);
     assert!(snapshot(dir.path()) == files);
-
-    // The state after an interruption between the directories of the last machine.
-    fs::write(&file, old_text).unwrap();
-    fs::remove_file(dir.path().join("node-3.json")).unwrap();
-    fs::remove_dir_all(dir.path().join("node-9")).unwrap();
-    assert_eq!(grow(dir.path(), &options(3)).unwrap(), report);
-    assert!(snapshot(dir.path()).keys().eq(files.keys()));
-    assert_eq!(fs::read(&file).unwrap(), files[&file]);
 
     let on_same_host = EnrollOptions {
         host: Some("db3".to_owned()),
@@ -150,6 +158,56 @@ fn a_repeated_or_resumed_run_has_the_same_result() {
     };
     let enrolled = enroll(dir.path(), &on_same_host).unwrap();
     assert!(!fs::read_to_string(file).unwrap().contains(&enrolled.http));
+}
+
+#[test]
+fn an_enrolled_node_whose_files_were_moved_away_is_not_taken_over() {
+    let dir = cluster(1);
+    let on_machine = EnrollOptions {
+        machine: Some("node-1".to_owned()),
+        host: Some("db1".to_owned()),
+        ..EnrollOptions::default()
+    };
+    let enrolled = enroll(dir.path(), &on_machine).unwrap();
+    fs::remove_file(enrolled.config).unwrap();
+    fs::remove_dir_all(dir.path().join("node-4")).unwrap();
+    let report = grow(dir.path(), &options(2)).unwrap();
+    assert_eq!(report.machines[0].new_nodes[0].name, "node-5");
+}
+
+#[test]
+fn the_nodes_of_a_renamed_machine_can_share_an_address() {
+    let dir = cluster(1);
+    let first = Membership::read(dir.path()).unwrap().layout().clone();
+    let mut nodes = first.nodes().to_vec();
+    nodes[0].machine = Some("db1".to_owned());
+    let mut options = options(2);
+    options.memory_bytes.insert("db1".to_owned(), 4 << 30);
+    options.layouts = Some(NodeLayoutStatus {
+        node: "node-1".to_owned(),
+        live: LiveLayouts {
+            current: first.next(nodes).unwrap(),
+            changes: Vec::new(),
+            throttle: BootstrapThrottle::default(),
+        },
+        history: Vec::new(),
+        keyspaces: Vec::new(),
+    });
+    grow(dir.path(), &options).unwrap();
+
+    let configs = load(&dir.path().join("node-1.toml"));
+    NodeConfig::check_machine(&configs).unwrap();
+    let [old, new] = [0, 1].map(|index| configs[index].check().unwrap());
+    assert_ne!(old.own.machine_name(), new.own.machine_name());
+}
+
+#[test]
+fn the_oldest_node_is_not_the_first_by_name() {
+    let dir = cluster(1);
+    grow(dir.path(), &options(4)).unwrap();
+    let nodes = load(&dir.path().join("node-3.toml"));
+    assert_eq!(nodes[0].name, "node-10");
+    assert_eq!(NodeConfig::oldest(nodes).unwrap().name, "node-3");
 }
 
 #[test]
@@ -164,7 +222,12 @@ fn rejected_growth_changes_nothing() {
     };
     let mut small = options(3);
     small.memory_bytes.insert("node-3".to_owned(), 1 << 30);
+    let mut outdated = options(2);
+    outdated.outdated_machines.insert("node-3".to_owned());
+    let full_cache = "memory_bytes = \"2 GiB\"\nblock_cache_bytes = \"2 GiB\"";
     let cases = [
+        ("", outdated, "node-3 runs version 0.2"),
+        (full_cache, options(2), "needs 2432 MiB"),
         ("", unknown_machine, "machine not found: db9"),
         ("", unknown_memory, "pass --memory"),
         ("", options(7), "64 partitions suffice for 19"),
