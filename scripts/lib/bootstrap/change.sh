@@ -12,8 +12,9 @@ inherit_address() {
     elif is_remote && [[ ! $host =~ ^(0\.0\.0\.0|\[::1?\]|127\..*|localhost)$ ]]; then
         return 1
     fi
-    # Other ports than the node's own stay the same, unless both nodes share a host.
-    if [[ $port = "$(port_of "$1")" || $(host_of "$1") = "$(host_of "$2")" ]]; then
+    # The port stays the same, unless it is a single node's own, or both nodes share a host.
+    if [[ $port/$(count_siblings "$1") = "$(port_of "$1")/1" ]] ||
+        [ "$(host_of "$1")" = "$(host_of "$2")" ]; then
         port=${4:-$((port + $(port_of "$2") - $(port_of "$1")))}
     fi
     echo "$host:$port"
@@ -307,13 +308,13 @@ start_replacements() {
     done
 }
 
-# Succeeds when this host and the members can reach all nodes of a new machine. A layout change
-# would stall without the members, but the replacement of dead nodes does not wait for them.
-probe_new_machine() {
+# Succeeds when this host and the members can reach these new nodes. A layout change would
+# stall without the members, but the replacement of dead nodes does not wait for them.
+probe_new_nodes() {
     # The members list a node that they have heard from, but that has not joined, in this note.
     local node overview pattern='"code":"node_not_joined","severity":"info","nodes":\[[^]]*"'
     refresh
-    for node in ${nodes_of[$1]}; do
+    for node; do
         [ "${responds[$node]}" = yes ] || { diagnose_silent_node "$node"; return 0; }
     done
     [ -z "$dead" ] || return 0
@@ -322,8 +323,8 @@ probe_new_machine() {
         give_up_after $fault_grace_s "See --status, and repeat the command."
         return 0
     fi
-    for node in $(siblings "${lead_of[$1]}" enrolled); do
-        [[ ! $overview =~ $pattern$node\" ]] || continue
+    for node; do
+        [[ ${state[$node]} = enrolled && ! $overview =~ $pattern$node\" ]] || continue
         reason="$node responds to this machine, but the members have not heard from it."
         give_up_after $fault_grace_s \
             "Check that no firewall blocks UDP between ${address[$node]} and the members."
@@ -333,7 +334,7 @@ probe_new_machine() {
 
 # Adds, removes or replaces machines in one layout change, which leaves staged changes alone.
 change() {
-    local node machine new_machines=() changes=()
+    local node machine joining new_machines=() changes=()
     lock_cluster
     require_created
     open_cluster
@@ -350,9 +351,10 @@ change() {
         [ -z "$dead" ] || stop_node "${lead_of[$machine]}"
     done
     for machine in "${new_machines[@]}"; do
+        read -ra joining <<<"${nodes_of[$machine]}"
         wait_for $ready_timeout_s "$machine is reachable" "To discard it, use --remove $machine." \
-            probe_new_machine "$machine"
-        for node in ${nodes_of[$machine]}; do changes+=(--join "$dir/$node/node.json"); done
+            probe_new_nodes "${joining[@]}"
+        for node in "${joining[@]}"; do changes+=(--join "$dir/$node/node.json"); done
     done
     if [ ${#changes[@]} != 0 ]; then
         # The new nodes keep running after a failure, because the change may have been accepted.

@@ -11,13 +11,15 @@
 #   login-HOST               the ssh destination of a host
 #   unfounded, zones         the remaining steps of the creation
 #   rollout                  a node of each machine that an unfinished --restart has touched
+#   growth                   the checksums of the hosts' configurations during a --grow
 
 readonly records=$dir/bootstrap
 
 recorded() { cat "$records/$1" 2>/dev/null || true; }
 record() { printf '%s\n' "$2" >"$records/.new" && mv "$records/.new" "$records/$1"; }
 
-readonly record_names='mode|options|binary|ssh|remote-dir|login-.+|unfounded|zones|rollout|\.new'
+record_names='mode|options|binary|ssh|remote-dir|login-.+|unfounded|zones|rollout|growth|\.new'
+readonly record_names
 
 # Rejects a DIR/bootstrap that this script has not created. The script creates the lock file first.
 require_own_records() {
@@ -193,15 +195,16 @@ await_layout() {
 # applies it, and waits until the data has moved.
 apply() {
     local version failure=("failed to change the layout; see the error above." "$1")
+    # The options name every node of a machine, so the note about an ambiguous name does not apply.
+    local filter='/^To apply, run/d; /^To monitor progress/d; /^Note: .* means only the node/d'
     shift
     say "Changing the layout"
-    "$quorate" cluster plan "${client[@]}" "$@" 2>&1 | sed '/^To apply, run/d' ||
-        die "${failure[@]}"
-    version=$("$quorate" cluster plan "${client[@]}" "$@" -o json | tr -d ' \n' |
+    "$quorate" cluster plan "${client[@]}" "$@" 2>&1 | sed "$filter" || die "${failure[@]}"
+    version=$("$quorate" cluster plan "${client[@]}" "$@" -o json 2>/dev/null | tr -d ' \n' |
         sed -n 's/.*"version":\([0-9]*\).*/\1/p') || die "${failure[@]}"
     "$quorate" cluster apply "${client[@]}" "$@" --version "$version" \
         ${accept_loss:+--accept-loss} ${accept_fewer_replicas:+--accept-fewer-replicas} \
-        ${accept_full_disks:+--accept-full-disks} 2>&1 | sed '/^To monitor progress/d' ||
+        ${accept_full_disks:+--accept-full-disks} 2>&1 | sed "$filter" ||
         die "${failure[@]}"
     await_layout "$version"
     refresh

@@ -5,9 +5,10 @@
 readonly bundle=$records/bundle
 
 # setting KEY CONFIG: prints the values of a key in a configuration file, without quotes.
-setting() {
+setting() { setting_in_input "$1" <"$dir/$2"; }
+setting_in_input() {
     local value="\"([^\"]*)\"|'([^']*)'|([[:alnum:]]+)"
-    sed -n -E "s/^\s*$1\s*=\s*($value).*/\2\3\4/p" "$dir/$2"
+    sed -n -E "s/^\s*$1\s*=\s*($value).*/\2\3\4/p"
 }
 
 # Whether DIR provides this file. Absolute paths and paths outside DIR are left to the host.
@@ -125,9 +126,13 @@ deploy_locally() {
 # Validates the files of the node's machine on its host, and installs them. Does not touch its
 # process or data.
 deploy_node() {
-    local login bundled installed program=./quorate machine=${machine_of[$1]}
+    local login bundled installed other program=./quorate machine=${machine_of[$1]}
     local failure=("invalid configuration or binary for $machine; see the error above."
         "$machine was not changed. Correct $machine.toml or QUORATE_BINARY, and try again.")
+    for other in "${all[@]}"; do
+        [ "${state[$other]}" != removed ] || ! grep -qF "[nodes.$other]" "$dir/${config[$1]}" ||
+            die "removed node $other is still in ${config[$1]}." "Delete its table."
+    done
     if ! is_remote; then
         deploy_locally "$1" || die "${failure[@]}"
         return 0

@@ -114,11 +114,7 @@ find_node() {
 # shellcheck disable=SC2016
 readonly start='setsid "$2" server --config "$1" >>"${1%.toml}.log" 2>&1 </dev/null &'
 start_node() {
-    local what=$quorate other
-    for other in "${all[@]}"; do
-        [ "${state[$other]}" != removed ] || ! grep -qF "[nodes.$other]" "$dir/${config[$1]}" ||
-            die "removed node $other is still in ${config[$1]}." "Delete its table."
-    done
+    local what=$quorate
     ! is_remote || what=./quorate
     on "$1" sh -c "$start" start "${config[$1]}" "$what"
 }

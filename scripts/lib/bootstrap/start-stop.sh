@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # Creation, start, --status and --stop of scripts/bootstrap-cluster.
 
-# Sets `per_machine` for a new cluster, by the smallest of the hosts with these logins.
+# Sets `per_machine` by the smallest of the hosts with these logins.
 size_machines() {
     local login capacities=() names
     for login; do
@@ -24,6 +24,8 @@ make_cluster() {
             logins+=("$(tr -d '[]' <<<"$login")")
             reach "${logins[-1]}"
         done
+        # 0.2.0 cannot measure a host.
+        ! is_0_2_0 || per_machine=${per_machine:-1}
         [ -n "$per_machine" ] || size_machines "${logins[@]}"
         for index in "${!logins[@]}"; do
             require_free_ports "${logins[index]}" \
