@@ -11,7 +11,7 @@ expect() {
 
 # Waits up to two minutes for a command to succeed.
 eventually() {
-    local until=$((SECONDS + 120))
+    local until=$((SECONDS + ${WAIT_SECONDS:-120}))
     until "$@"; do
         [ $SECONDS -lt $until ] || die "timed out waiting for: $*"
         sleep 0.2
