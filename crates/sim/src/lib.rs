@@ -92,8 +92,8 @@ pub struct Report {
     pub succeeded: u64,
     /// The elapsed virtual time.
     pub elapsed: Duration,
-    /// A hash of everything that happened, in order. Two runs of the same seed must have the same
-    /// trace.
+    /// A hash of all faults, messages, responses, committed batches and events, in order. Two runs
+    /// of the same seed must have the same trace.
     pub trace: [u8; 32],
     /// How often nodes took rare code paths and how often faults happened, by name.
     pub counts: BTreeMap<String, u64>,

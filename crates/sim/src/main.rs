@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, ValueEnum};
 use quorate_sim::{Profile, Report};
@@ -45,7 +46,12 @@ struct SimArgs {
     hours: Option<Duration>,
 
     /// Simulation profile, which sets the run length and fault types
-    #[arg(long, value_name = "NAME", default_value = Profile::SHORT.name)]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = Profile::SHORT.name,
+        value_parser = profile_parser()
+    )]
     profile: Profile,
 
     /// Number of parallel jobs [default: number of CPUs]
@@ -55,6 +61,10 @@ struct SimArgs {
     /// Write the history of a single seed to this file, as one JSON line per operation
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
+
+    /// Print a line `trace SEED HASH` per seed, to compare two builds
+    #[arg(long, conflicts_with = "output")]
+    traces: bool,
 
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
@@ -122,6 +132,11 @@ impl FromStr for SeedRange {
         }
         Ok(SeedRange { first, end })
     }
+}
+
+fn profile_parser() -> impl TypedValueParser<Value = Profile> {
+    PossibleValuesParser::new(Profile::ALL.map(|profile| profile.name))
+        .try_map(|name| name.parse::<Profile>())
 }
 
 fn parse_hours(text: &str) -> Result<Duration, String> {
@@ -304,6 +319,9 @@ impl SimArgs {
                     io::Error::other(format!("failed to write {}: {error}", file.display()))
                 })?;
             }
+            if self.traces {
+                print_stdout(&format!("trace {} {}", report.seed, trace_hex(&report)))?;
+            }
             if self.seeds.is_single() && self.output == Format::Table {
                 print_counts(&report);
             }
@@ -377,12 +395,11 @@ fn print_counts(report: &Report) {
     for (name, count) in &report.counts {
         print_stderr(&format!("{count:>8} {name}"));
     }
-    let trace: String = report
-        .trace
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    print_stderr(&format!("   trace {trace}"));
+    print_stderr(&format!("   trace {}", trace_hex(report)));
+}
+
+fn trace_hex(report: &Report) -> String {
+    blake3::Hash::from_bytes(report.trace).to_string()
 }
 
 fn write_history(file: &Path, report: &Report) -> io::Result<()> {

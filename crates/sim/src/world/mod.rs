@@ -15,6 +15,7 @@ pub(crate) mod rpc;
 mod sent_values;
 mod snapshot_mutants;
 mod stats;
+mod trace;
 mod wire;
 
 use std::any::TypeId;
@@ -175,14 +176,6 @@ impl World {
     /// Counts an event for the report.
     pub(crate) fn count(&mut self, name: &'static str) {
         self.stats.count(name);
-    }
-
-    /// Hashes an event into the trace, with the current time.
-    pub(crate) fn record_trace_event(&mut self, label: &[u8], index: usize, number: u64) {
-        self.stats.trace.update(label);
-        self.stats.trace.update(&self.now.to_be_bytes());
-        self.stats.trace.update(&(index as u64).to_be_bytes());
-        self.stats.trace.update(&number.to_be_bytes());
     }
 
     pub(crate) fn schedule(&mut self, delay_us: u64, event: Event) {

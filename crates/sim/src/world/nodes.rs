@@ -44,6 +44,8 @@ impl World {
         self.mutator
             .mutate_disk(self.profile.mutant, i, &self.cluster.hosts[i]);
         let config = self.cluster.config(i);
+        // This starts the commit log of a new disk.
+        self.record_trace_commits(i);
         let storage = self.cluster.hosts[i].disk.open();
         let reads_fail = self.begin_failing_reads(i);
         let span = log_span(self.now);
@@ -87,6 +89,7 @@ impl World {
     /// Kills a node's process. If `loses_power` is true, only a random prefix of its unsynced data
     /// survives.
     pub(crate) fn crash(&mut self, i: usize, loses_power: bool) {
+        self.record_trace_commits(i);
         let pending = self.cluster.hosts[i].disk.pending();
         let keep = self
             .rng
@@ -225,6 +228,7 @@ impl World {
         let read_bytes = (host.disk.read_bytes() - before).saturating_sub(allowance);
         self.stats.most_read = self.stats.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
+        self.record_trace_commits(i);
         self.publish(Observation::AfterInput(i));
         out.retain(|output| notifies || !matches!(output, Output::Changed(..)));
         for output in out {
@@ -269,12 +273,18 @@ impl World {
                 self.send(i, to.0 as usize, message);
             }
             Output::Response(caller, response) => self.respond(i, caller, response),
-            Output::Event(event) => *self.stats.events.entry(event).or_default() += 1,
+            Output::Event(event) => {
+                self.record_trace_event(b"event", i, event as u64);
+                *self.stats.events.entry(event).or_default() += 1;
+            }
             Output::Overwrite(overwrite) => {
                 self.mutator.on_overwrite(&overwrite);
                 self.publish(Observation::Overwritten(&overwrite));
             }
             Output::Changed(bucket, key) => {
+                self.record_trace_event(b"changed", i, 0);
+                self.record_trace_bytes(bucket.as_bytes());
+                self.record_trace_bytes(key.as_bytes());
                 let now = self.elapsed();
                 self.cluster.hosts[i]
                     .backlogs

@@ -269,6 +269,7 @@ impl World {
             capacity.finish(self.now, caller, Some(&response));
         }
         let Caller(caller) = caller;
+        self.record_trace_response(node, caller, &response);
         let request = self.requests.open.remove(&(node, caller));
         let write = request.as_ref().filter(|open| open.request.is_write());
         let responded = NodeResponse {
@@ -308,6 +309,7 @@ impl World {
             node.listen_to(buckets);
         }
         for (caller, response) in responses {
+            self.record_trace_response(i, caller, &response);
             let responded = NodeResponse {
                 node: i,
                 caller,

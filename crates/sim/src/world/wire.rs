@@ -170,7 +170,7 @@ impl World {
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();
         self.record_trace_event(b"deliver", to, from as u64);
-        self.stats.trace.update(&bytes);
+        self.record_trace_bytes(&bytes);
         let mut message = match Message::decode(&bytes) {
             Ok(message) => message,
             Err(error) => {

@@ -111,6 +111,8 @@ struct State {
     mutation: Option<fn(&mut Batch)>,
     /// The log of row accesses, once enabled. See [`MemoryDisk::take_accesses`].
     accesses: RefCell<Option<Vec<(Access, Row)>>>,
+    /// The log of commits, once enabled. See [`MemoryDisk::take_commits`].
+    commits: Option<Vec<(Batch, DurabilityLevel)>>,
 }
 
 /// The kind of access to a row.
@@ -326,6 +328,12 @@ impl MemoryDisk {
     /// The rows that were read or written since the last call. The first call starts the log.
     pub fn take_accesses(&self) -> Vec<(Access, Row)> {
         let log = self.state.borrow().accesses.replace(Some(Vec::new()));
+        log.unwrap_or_default()
+    }
+
+    /// The batches that were committed since the last call. The first call starts the log.
+    pub fn take_commits(&self) -> Vec<(Batch, DurabilityLevel)> {
+        let log = self.state.borrow_mut().commits.replace(Vec::new());
         log.unwrap_or_default()
     }
 
@@ -695,6 +703,9 @@ impl Storage for MemoryStorage {
             for op in batch.ops() {
                 cache.touch(op.family, &op.key);
             }
+        }
+        if let Some(commits) = &mut state.commits {
+            commits.push((batch.clone(), level));
         }
         state.visible.apply(&batch);
         state.tail.push_back(batch);
