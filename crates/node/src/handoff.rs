@@ -20,7 +20,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::logging::{Cause, key_hash, log_debug, log_failure};
-use crate::replica::prefetch::Prefetch;
+use crate::replica::disk::prefetch::Prefetch;
 use crate::replica::rows::hints::{Hint, HintKey, hint_prefetch_targets};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -112,7 +112,7 @@ impl Worker for Handoff {
     /// When the next hint can be sent, or the next in-flight hint times out.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let expiry = self.sent.values().map(|sent| sent.until).min();
-        if cx.replica.disk_failure().is_some() || self.prefetch.is_waiting() {
+        if cx.replica.disk.disk_failure().is_some() || self.prefetch.is_waiting() {
             return expiry;
         }
         let targets = cx
@@ -144,7 +144,7 @@ impl Worker for Handoff {
             }
         }
         if now < cx.scheduler.rate_limited_until(WorkClass::Handoff)
-            || cx.replica.disk_failure().is_some()
+            || cx.replica.disk.disk_failure().is_some()
         {
             return;
         }
@@ -155,7 +155,7 @@ impl Worker for Handoff {
             .targets
             .get(&target)
             .and_then(|progress| progress.from.as_deref());
-        let may_run = self.prefetch.may_run(&cx.replica, target, || {
+        let may_run = self.prefetch.may_run(&cx.replica.disk, target, || {
             vec![hint_prefetch_targets(
                 target,
                 from,

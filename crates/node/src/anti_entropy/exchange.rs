@@ -39,9 +39,9 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::logging::{Cause, log_debug, log_failure};
+use crate::replica::disk::prefetch::Prefetch;
 use crate::replica::encoded;
 use crate::replica::merkle::trees::TreeDiff;
-use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -421,14 +421,16 @@ impl AntiEntropy {
                     .rows_for_keys(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
             )
         };
-        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(&cx.replica, (), next_rows) {
+        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(&cx.replica.disk, (), next_rows)
+        {
             exchange.step = ExchangePhase::Prefetch;
             return self.store_exchange(exchange);
         }
         // A final sync ignores the returned records, and a full disk interrupts their merge.
         // Neither would learn which records it must send.
-        let may_withhold =
-            self.peers_ahead.contains(&peer) && !exchange.is_final_sync && !cx.replica.is_full();
+        let may_withhold = self.peers_ahead.contains(&peer)
+            && !exchange.is_final_sync
+            && !cx.replica.disk.is_full();
         let mut records = Vec::new();
         let mut bytes = 0;
         while let Some((bucket, key)) = exchange.keys.pop_first() {
@@ -611,8 +613,8 @@ impl AntiEntropy {
         }
         cx.record_recovery_exchange(vnode, peer);
         // Clear the stream cursor, or a later stream would start in the middle.
-        if cx.replica.is_complete(vnode) && cx.replica.stream_position(vnode).is_some() {
-            let _ = cx.replica.end_stream(vnode);
+        if cx.replica.is_complete(vnode) && cx.replica.disk.stream_position(vnode).is_some() {
+            let _ = cx.replica.disk.end_stream(vnode);
         }
         if exchange.learned {
             self.propagate_to_region(cx, vnode, peer);

@@ -87,7 +87,7 @@ impl AntiEntropy {
         let vnode = exchange.vnode;
         let peer = exchange.peer;
         while let Some(from) = exchange.unsent_tombstones.take() {
-            let is_cached = exchange.prefetch.may_run(&cx.replica, (), || {
+            let is_cached = exchange.prefetch.may_run(&cx.replica.disk, (), || {
                 vec![prefetch::tombstones(
                     vnode,
                     Some(&from),

@@ -126,7 +126,7 @@ impl AntiEntropy {
         let mut units = units.max(1);
         // A full backlog pauses the job, whereas a rejected merge would interrupt the exchange.
         while units > 0
-            && cx.replica.check_backlog().is_ok()
+            && cx.replica.disk.check_backlog().is_ok()
             && let Some((sent, record)) = records.pop_front()
         {
             let bucket_key = (sent.bucket, sent.key.clone());

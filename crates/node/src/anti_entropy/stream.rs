@@ -74,7 +74,7 @@ impl Exchange {
         }
         self.has_tried_stream = true;
         cx.replica.set_peer_seen(self.vnode, None);
-        let position = cx.replica.stream_position(self.vnode);
+        let position = cx.replica.disk.stream_position(self.vnode);
         // A new stream requires a sender with more than twice the local key count. A resumed stream
         // requires only more keys, because it may have transferred over half of them.
         let factor = if position.is_some() { 1 } else { 2 };
@@ -111,7 +111,7 @@ impl AntiEntropy {
         // A bootstrapping vnode never rejects, because an operator may pause its bootstrap, and the
         // requester is always a recovering replica that must not wait. Nor does a node with a
         // nearly full disk, because its stream may never end.
-        is_busy && !cx.is_bootstrapping(vnode) && !cx.replica.is_full()
+        is_busy && !cx.is_bootstrapping(vnode) && !cx.replica.disk.is_full()
     }
 
     /// Whether a local vnode is receiving a stream, or is about to request one.
@@ -189,7 +189,7 @@ impl AntiEntropy {
         let vnode = exchange.vnode;
         let peer = exchange.peer;
         let Some(from) = stream.next.clone() else {
-            return match cx.replica.end_stream(vnode) {
+            return match cx.replica.disk.end_stream(vnode) {
                 Ok(()) => self.restart_after_stream(cx, exchange),
                 Err(rejection) => self.interrupt_exchange(cx, &exchange, rejection.into()),
             };

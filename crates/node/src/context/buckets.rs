@@ -57,9 +57,9 @@ impl NodeContext {
             return Some((waiter, ReplicaReply::Bucket(Box::new(merged))));
         }
         // Wait for a sync even if the entry was already known, because it may not be on disk yet.
-        match self.replica.start_sync() {
+        match self.replica.disk.start_sync() {
             Ok(due) => {
-                let (waiter, synced) = self.replica.wait_for(due, waiter)?;
+                let (waiter, synced) = self.replica.disk.wait_for(due, waiter)?;
                 Some((waiter, ReplicaReply::Merged { synced }))
             }
             Err(rejection) => Some((waiter, ReplicaReply::Rejected(rejection))),
@@ -195,9 +195,12 @@ impl NodeContext {
         }
         let committed = self
             .replica
+            .disk
             .store_bucket(&merged.entry, merged.dropped_before);
         if let Some(id) = merged.began {
-            self.replica.record_new_generation(id, committed.is_ok());
+            self.replica
+                .disk
+                .record_new_generation(id, committed.is_ok());
         }
         committed
     }
@@ -210,7 +213,7 @@ impl NodeContext {
 
     /// Resumes the purges of dropped buckets that a restart interrupted.
     pub(crate) fn resume_bucket_purges(&mut self) -> Result<(), StorageError> {
-        for id in self.replica.pending_bucket_purges()? {
+        for id in self.replica.disk.pending_bucket_purges()? {
             self.purge_generations_before(id, true);
         }
         Ok(())

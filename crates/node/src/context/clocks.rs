@@ -39,7 +39,7 @@ impl NodeContext {
 
     /// Loads the nodes whose wall clocks outvoted this node's clock before the restart, if any.
     pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
-        self.stored_outvoted_by = self.replica.outvoted_by()?;
+        self.stored_outvoted_by = self.replica.disk.outvoted_by()?;
         let mut majority = self.stored_outvoted_by.clone();
         majority.retain(|node| self.peers.contains_key(node));
         self.clocks = ClockSkewMonitor::at_startup(majority);
@@ -59,7 +59,7 @@ impl NodeContext {
         }
         // A node whose disk has failed coordinates no writes, so failing to persist this is
         // harmless.
-        if self.replica.store_outvoted_by(&majority).is_ok() {
+        if self.replica.disk.store_outvoted_by(&majority).is_ok() {
             self.stored_outvoted_by = majority;
         }
     }

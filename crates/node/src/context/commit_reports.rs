@@ -100,7 +100,7 @@ impl NodeContext {
                 .host_stats
                 .low_disk_space()
                 .map(|full| (full.free, full.needed)),
-            ..self.replica.commit_report()
+            ..self.replica.disk.rollback().commit_report()
         };
         let health = self.health_report();
         for node in nodes {

@@ -35,7 +35,7 @@ impl NodeContext {
         let own = self.own_vnodes();
         self.replica.mark_incomplete(&own);
         self.freshness.reset_all_recoveries();
-        self.replica.record_loss(before);
+        self.replica.disk.record_loss(before);
         self.update_member_state();
     }
 
@@ -88,8 +88,8 @@ impl NodeContext {
     fn has_enough_exchanges(&self, vnode: VnodeId) -> bool {
         let me = self.config.me;
         let exchanged = self.freshness.recovery_peers(vnode);
-        let has_amnesia =
-            self.replica.losses() > 0 && self.vnode_state(vnode) == VnodeState::Recovering;
+        let has_amnesia = self.replica.disk.rollback().losses() > 0
+            && self.vnode_state(vnode) == VnodeState::Recovering;
         if has_amnesia && self.is_linearizable(vnode) {
             let mut primaries = self.primaries(vnode).into_iter();
             if !primaries.all(|node| node == me || exchanged.contains(&node)) {
@@ -150,7 +150,7 @@ impl NodeContext {
                 })
                 .collect()
         });
-        self.replica.set_retained_vnodes(staying);
+        self.replica.disk.set_retained_vnodes(staying);
     }
 
     /// Whether this node holds a vnode in the latest layout.
@@ -239,8 +239,9 @@ impl NodeContext {
             && self.may(Permission::Coordinate);
         // Assume that the keyspace's data was lost only until vote recovery ends. After that, this
         // node knows every keyspace that existed before the loss.
-        let has_lost_state =
-            self.replica.losses() > 0 && self.amnesia_up_to().is_none() && !is_first_write;
+        let has_lost_state = self.replica.disk.rollback().losses() > 0
+            && self.amnesia_up_to().is_none()
+            && !is_first_write;
         let change = self.layouts.change();
         if has_lost_state || change.is_some_and(|c| !c.bootstrapped.contains(&me)) {
             let mut own = self.own_vnodes();

@@ -131,8 +131,8 @@ impl NodeContext {
                 .get(&replica.node)
                 .is_some_and(|peer| peer.up && peer.full.is_none())
         });
-        if self.replica.is_full() && has_peer_with_space {
-            self.replica.check_space()?;
+        if self.replica.disk.is_full() && has_peer_with_space {
+            self.replica.disk.check_space()?;
         }
         Ok(())
     }
@@ -213,9 +213,9 @@ impl NodeContext {
         {
             self.scheduler.note_request(self.now);
             if *uses_reserve {
-                self.replica.check_backlog()?;
+                self.replica.disk.check_backlog()?;
             } else {
-                self.replica.check_space()?;
+                self.replica.disk.check_space()?;
             }
             self.merge_chosen(request.vnode, request.chosen())?;
         }

@@ -21,9 +21,9 @@ use crate::context::{NodeContext, Waiter};
 use crate::replica::Replica;
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::deletion::vnode_cleanup::CleanupJob;
+use crate::replica::disk::prefetch::Prefetch;
 use crate::replica::merkle::roots::RootHashJob;
 use crate::replica::merkle::trees::RangeHashJob;
-use crate::replica::prefetch::Prefetch;
 use crate::replica::read::scan::ScanJob;
 use crate::replica::recovery::rebuild::RebuildJob;
 use crate::time::Time;
@@ -153,7 +153,7 @@ impl JobQueue {
     /// prefetch, or for the disk to write earlier stream pages.
     fn due_at(&self, queued: &QueuedJob, replica: &Replica<Waiter>) -> Option<Time> {
         let awaits_disk =
-            matches!(queued.job, Job::MergePage(_)) && replica.is_stream_backlog_full();
+            matches!(queued.job, Job::MergePage(_)) && replica.disk.is_stream_backlog_full();
         if awaits_disk || queued.prefetch.is_waiting() {
             None
         } else if queued.job.is_maintenance() {

@@ -20,8 +20,8 @@ use crate::cluster::layouts::LayoutView;
 use crate::cluster::monitoring::HeartbeatTopology;
 use crate::context::{NodeContext, Peer, Waiter};
 use crate::feature_levels;
-use crate::replica::metadata::LayoutHistoryUpdate;
-use crate::replica::recovery::rollback::VerifierSet;
+use crate::replica::disk::metadata::LayoutHistoryUpdate;
+use crate::replica::disk::rollback::VerifierSet;
 
 impl NodeContext {
     /// Marks the data directory with a layout's feature level, so that versions that do not support
@@ -33,7 +33,7 @@ impl NodeContext {
     pub(crate) fn mark_feature_level(&mut self, layout: &Layout) -> Result<(), ()> {
         let level = feature_levels::find(self.config.feature_levels, layout.feature_level())
             .map_err(drop)?;
-        self.replica.mark_feature_level(level).map_err(drop)
+        self.replica.disk.mark_feature_level(level).map_err(drop)
     }
 
     // ---- Sharing layouts with other nodes ----
@@ -72,7 +72,7 @@ impl NodeContext {
     /// any of them.
     pub(crate) fn reply_when_synced(&mut self, waiter: Waiter, reply: LayoutReply) {
         let reply = ReplicaReply::Layout(Box::new(reply));
-        if let Some((waiter, reply)) = self.replica.reply_when_all_synced(reply, waiter) {
+        if let Some((waiter, reply)) = self.replica.disk.reply_when_all_synced(reply, waiter) {
             self.reply(waiter, reply);
         }
     }
@@ -82,7 +82,7 @@ impl NodeContext {
     pub(crate) fn build_history_update(&self, before: &LayoutView) -> LayoutHistoryUpdate {
         let mut added = Vec::new();
         let first = before.newest();
-        let is_stored = self.replica.layout_history_contains(first.version());
+        let is_stored = self.replica.disk.layout_history_contains(first.version());
         if matches!(is_stored, Ok(false)) {
             added.push(build_history_entry(first, 0, BTreeSet::new()));
         }
@@ -104,6 +104,7 @@ impl NodeContext {
     pub(crate) fn known_layouts(&self) -> Result<NodeLayoutStatus, Rejection> {
         let mut history = self
             .replica
+            .disk
             .layout_history()
             .map_err(|e| crate::replica::unreadable(&e))?;
         if history.is_empty() {
@@ -142,7 +143,7 @@ impl NodeContext {
         }
         self.monitoring = HeartbeatTopology::new(&self.layouts, me);
         let verifiers = self.verifiers();
-        self.replica.set_verifiers(verifiers);
+        self.replica.disk.rollback_mut().set_verifiers(verifiers);
         self.update_member_state();
     }
 

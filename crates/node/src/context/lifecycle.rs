@@ -21,12 +21,12 @@ use quorate_ring::NodeId;
 use quorate_storage::CommitSeq;
 
 use crate::api::{Event, StartCommand};
+use crate::cluster::buckets::is_internal_bucket;
 use crate::config::DataLossCause;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::permissions::{MemberState, Permission, Role};
-use crate::replica::merkle::hashes::is_internal_bucket;
-use crate::replica::metadata::{DataDirOrigin, LifecycleRow};
+use crate::replica::disk::metadata::{DataDirOrigin, LifecycleRow};
 use crate::time::Time;
 
 /// How long the first founder accepts further founders after accepting one. Waiting nodes send a
@@ -106,7 +106,7 @@ impl NodeContext {
 
     /// Whether this node has learned the layouts and the bucket table since it last lost state.
     fn has_learned_cluster(&self) -> bool {
-        let losses = Some(self.replica.losses());
+        let losses = Some(self.replica.disk.rollback().losses());
         self.lifecycle.row.synced_after_losses == losses
     }
 
@@ -115,7 +115,7 @@ impl NodeContext {
     /// bucket table.
     pub(crate) fn amnesia_up_to(&self) -> Option<u64> {
         let row = &self.lifecycle.row;
-        let losses = Some(self.replica.losses());
+        let losses = Some(self.replica.disk.rollback().losses());
         let has_recovered = row.recovered_after_losses == losses;
         has_recovered.then_some(row.amnesia_up_to)
     }
@@ -153,7 +153,7 @@ impl NodeContext {
             let limit = self
                 .amnesia_up_to()
                 .map_or(LifecycleState::Learner, |_| LifecycleState::Active);
-            self.replica.verified_state().min(limit)
+            self.replica.disk.rollback().state().min(limit)
         } else if self.knows_layout() {
             LifecycleState::Syncing
         } else {
@@ -167,14 +167,14 @@ impl NodeContext {
     pub(crate) fn is_lifecycle_durable(&self) -> bool {
         self.lifecycle
             .stored_at
-            .is_none_or(|seq| self.replica.is_synced(seq))
+            .is_none_or(|seq| self.replica.disk.is_synced(seq))
     }
 
     /// Updates and persists the lifecycle row. If the disk has failed, the update is lost at the
     /// next start.
     fn update_lifecycle_row(&mut self, change: impl FnOnce(&mut LifecycleRow)) {
         change(&mut self.lifecycle.row);
-        self.lifecycle.stored_at = Some(self.replica.store_lifecycle(&self.lifecycle.row));
+        self.lifecycle.stored_at = Some(self.replica.disk.store_lifecycle(&self.lifecycle.row));
         self.update_member_state();
     }
 
@@ -207,7 +207,7 @@ impl NodeContext {
     /// another data directory.
     fn may_be_founder(&self) -> bool {
         self.lifecycle.row.origin == DataDirOrigin::Empty
-            && self.replica.losses() == 0
+            && self.replica.disk.rollback().losses() == 0
             && self.layouts.version().max(self.lifecycle.newest_version) == 1
             && self.role() == Role::Member
     }
@@ -232,7 +232,7 @@ impl NodeContext {
         match command {
             StartCommand::FoundCluster => self.become_founder(DataDirOrigin::FirstFounder),
             StartCommand::ForceStart => {
-                if self.replica.losses() == 0 {
+                if self.replica.disk.rollback().losses() == 0 {
                     self.record_loss(0);
                 }
                 self.update_lifecycle_row(|row| row.origin = DataDirOrigin::Intact);
@@ -249,7 +249,8 @@ impl NodeContext {
         }
         let mut done = self.lifecycle.intact.clone();
         done.extend(self.peers_with_pending(&RequestPurpose::Handshake));
-        let may_be_new = self.replica.losses() == 0 && self.amnesia_up_to().is_none();
+        let may_be_new =
+            self.replica.disk.rollback().losses() == 0 && self.amnesia_up_to().is_none();
         let request = HandshakeRequest {
             directory: may_be_new.then_some(self.lifecycle.row.directory),
             buckets_digest: self.buckets.digest(),
@@ -274,11 +275,16 @@ impl NodeContext {
     ) -> Result<(HandshakeResponse, bool), Rejection> {
         let known = self
             .replica
+            .disk
             .first_directory(from)
             .map_err(|error| crate::replica::unreadable(&error))?;
         let mut needs_sync = false;
         if let (None, Some(directory)) = (known, request.directory) {
-            needs_sync = self.replica.store_first_directory(from, directory).is_ok();
+            needs_sync = self
+                .replica
+                .disk
+                .store_first_directory(from, directory)
+                .is_ok();
         }
         let may_found = request.directory.is_some() && self.layouts.node(from).is_some();
         if self.lifecycle.row.origin == DataDirOrigin::FirstFounder && may_found {
@@ -303,7 +309,9 @@ impl NodeContext {
         let lifecycle = &mut self.lifecycle;
         lifecycle.newest_version = lifecycle.newest_version.max(response.layout_version);
         let own = lifecycle.row.directory;
-        if self.replica.losses() == 0 && response.first_directory.is_some_and(|id| id != own) {
+        if self.replica.disk.rollback().losses() == 0
+            && response.first_directory.is_some_and(|id| id != own)
+        {
             self.emit(Event::LossDetected);
             self.record_loss(0);
         }
@@ -342,12 +350,12 @@ impl NodeContext {
             let is_member = matches!(self.role(), Role::Member | Role::Dead);
             if self.lifecycle.row.origin == DataDirOrigin::Empty
                 && is_member
-                && self.replica.losses() == 0
+                && self.replica.disk.rollback().losses() == 0
             {
                 self.emit(Event::LossDetected);
                 self.record_loss(0);
             }
-            let losses = self.replica.losses();
+            let losses = self.replica.disk.rollback().losses();
             let was_intact = self.lifecycle.is_intact();
             self.update_lifecycle_row(|row| {
                 row.synced_after_losses = Some(losses);
@@ -361,7 +369,7 @@ impl NodeContext {
             && self.amnesia_up_to().is_none()
             && self.has_recovered_votes()
         {
-            let losses = self.replica.losses();
+            let losses = self.replica.disk.rollback().losses();
             let amnesia_up_to = if losses > 0 {
                 self.layouts.version()
             } else {
@@ -411,7 +419,7 @@ impl NodeContext {
     /// because any of them may be a proposer that has counted such a vote.
     fn has_recovered_votes(&self) -> bool {
         let me = self.config.me;
-        if self.replica.losses() == 0 {
+        if self.replica.disk.rollback().losses() == 0 {
             // A joining node needs only a majority of the current layout to confirm that it is new.
             // Each member records only the first directory id that the node reports, so a second
             // data directory cannot get such a majority.

@@ -295,7 +295,7 @@ impl NodeContext {
 
     /// Finishes processing the input, and moves the output buffer back into `out`.
     pub(crate) fn end_input(&mut self, out: &mut Vec<Output>) {
-        self.replica.timestamp_commits(self.now);
+        self.replica.disk.timestamp_commits(self.now);
         self.replica.report_changes(&mut self.out);
         std::mem::swap(&mut self.out, out);
     }
@@ -339,7 +339,7 @@ impl NodeContext {
     pub(crate) fn on_durable(&mut self, durable_up_to: DurableWatermark) {
         let local = &mut self.local;
         let out = &mut self.out;
-        let committed_at = self.replica.advance(durable_up_to, |waiter, reply| {
+        let committed_at = self.replica.disk.advance(durable_up_to, |waiter, reply| {
             deliver_reply(waiter, reply, local, out);
         });
         if let Some(at) = committed_at {
@@ -394,7 +394,7 @@ impl NodeContext {
     /// Sends a reply that may depend on any record. Like the result of a read, it is held back
     /// until all earlier commits are written.
     pub(crate) fn reply_when_written(&mut self, waiter: Waiter, reply: ReplicaReply) {
-        if let Some((waiter, reply)) = self.replica.reply_when_all_written(reply, waiter) {
+        if let Some((waiter, reply)) = self.replica.disk.reply_when_all_written(reply, waiter) {
             self.reply(waiter, reply);
         }
     }

@@ -147,14 +147,14 @@ impl NodeContext {
         shortcut: impl FnOnce() -> Option<PrefetchSkipRule>,
         rows: impl FnOnce() -> Vec<Row>,
     ) -> Option<WaitCondition> {
-        let is_prefetched = self.replica.has_slow_reads() || keys > KEYS_WITHOUT_PREFETCH_MAX;
+        let is_prefetched = self.replica.disk.has_slow_reads() || keys > KEYS_WITHOUT_PREFETCH_MAX;
         if !is_prefetched && self.parked.entries.is_empty() {
             return None;
         }
         let rows = rows();
         let ticket = if is_prefetched {
             let targets = self.replica.request_targets(&rows, shortcut());
-            self.replica.prefetch(targets, Priority::Request)
+            self.replica.disk.prefetch(targets, Priority::Request)
         } else {
             None
         };
@@ -169,10 +169,13 @@ impl NodeContext {
         &self,
         targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> Option<WaitCondition> {
-        if !self.replica.has_slow_reads() {
+        if !self.replica.disk.has_slow_reads() {
             return None;
         }
-        let ticket = self.replica.prefetch(targets(), Priority::Background)?;
+        let ticket = self
+            .replica
+            .disk
+            .prefetch(targets(), Priority::Background)?;
         Some(WaitCondition {
             ticket: Some(ticket),
             rows: Vec::new(),

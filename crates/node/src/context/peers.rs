@@ -9,13 +9,13 @@ use std::time::Duration;
 use quorate_protocol::{RegionReplicas, Rejection, RequestId};
 use quorate_ring::NodeId;
 
+use crate::cluster::buckets::is_internal_bucket;
 use crate::cluster::fallbacks::{FallbackAssignments, choose_fallback};
 use crate::cluster::latency::{PeerResponsiveness, PeerStats, RpcKind};
 use crate::cluster::quorum::{QuorumShortfall, QuorumSpec, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::host_stats::LowDiskSpace;
-use crate::replica::merkle::hashes::is_internal_bucket;
 use crate::small_map::SmallMap;
 
 /// How long an exclusive write waits for a connection to a replica that is probably running.
@@ -34,7 +34,7 @@ impl NodeContext {
     /// Whether a node is reachable. This node counts as reachable unless its disk has failed.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         if node == self.config.me {
-            return self.replica.disk_failure().is_none();
+            return self.replica.disk.disk_failure().is_none();
         }
         self.peers.get(&node).is_some_and(|p| p.up)
     }
@@ -166,7 +166,7 @@ impl NodeContext {
 
     /// Fails if too few nodes are reachable to meet the quorum. Runs before anything is sent.
     pub(crate) fn check_reachable(&self, needed: &QuorumSpec) -> Result<(), Rejection> {
-        if let Some(reason) = self.replica.disk_failure() {
+        if let Some(reason) = self.replica.disk.disk_failure() {
             return Err(Rejection::DiskFailed(reason.to_owned()));
         }
         match needed.shortfall(|n, _| self.is_up(n)) {

@@ -286,7 +286,7 @@ impl NodeContext {
         let is_reusable = self.counted_tombstones.is_some_and(|(counted_at, keys)| {
             keys == KEYS_WITH_TOMBSTONES_MAX && self.now.since(counted_at) < COUNT_TOMBSTONES_EVERY
         });
-        if self.replica.has_slow_reads() || is_reusable {
+        if self.replica.disk.has_slow_reads() || is_reusable {
             return self.counted_tombstones.map_or(0, |(_, keys)| keys);
         }
         let mut count = TombstoneCount::new(self);
@@ -301,7 +301,7 @@ impl NodeContext {
         let is_stale = self
             .counted_tombstones
             .is_none_or(|(counted_at, _)| self.now.since(counted_at) >= COUNT_TOMBSTONES_EVERY);
-        if self.replica.has_slow_reads()
+        if self.replica.disk.has_slow_reads()
             && is_stale
             && !self
                 .jobs

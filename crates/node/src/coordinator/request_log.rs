@@ -123,7 +123,7 @@ fn is_overdue(cx: &NodeContext, node: NodeId) -> bool {
     let limits = &cx.config.limits;
     match cx.peers.get(&node) {
         Some(peer) => !peer.up || peer.stats.is_unresponsive(cx.now, limits),
-        None => cx.replica.disk_lag(cx.now) >= limits.hedge_delay_max,
+        None => cx.replica.disk.disk_lag(cx.now) >= limits.hedge_delay_max,
     }
 }
 

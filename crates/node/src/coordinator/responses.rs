@@ -55,7 +55,7 @@ impl Coordinator {
             }
             VisibleValue::Crdt(value, expiry) => KeyContent::Crdt(TypedValue {
                 kind: target.policy.kind,
-                value: cx.replica.count_as_read(value.encode()),
+                value: cx.replica.disk.count_as_read(value.encode()),
                 context,
                 expires_ms: expiry.at_ms,
                 read_ms: expiry.partial_ms.or(expiry.at_ms).map(|_| now_ms),

@@ -91,7 +91,7 @@ impl Coordinator {
     }
 
     fn is_out_of_memory(&self, cx: &NodeContext) -> bool {
-        let read_bytes = cx.replica.read_bytes_in_use();
+        let read_bytes = cx.replica.disk.read_bytes_in_use();
         self.bytes_in_flight + read_bytes >= cx.config.limits.requests_bytes_max
     }
 
@@ -104,7 +104,7 @@ impl Coordinator {
         if get.is_none_or(|get| is_system_bucket(&get.target.bucket)) {
             return false;
         }
-        let read_bytes = cx.replica.read_bytes_in_use();
+        let read_bytes = cx.replica.disk.read_bytes_in_use();
         let is_full = read_bytes >= cx.config.limits.response_bytes_max;
         (self.requests[&id].request_cx.uses_response_memory && is_full) || self.is_out_of_memory(cx)
     }

@@ -24,7 +24,7 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::expired_data::{BATCH_KEYS_MAX, ExpiredValueBatch};
-use crate::replica::prefetch::Prefetch;
+use crate::replica::disk::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
 use crate::time::Time;
 
@@ -69,7 +69,7 @@ impl Worker for ExpiredDataGc {
         let Some((vnode, from)) = self.position.clone() else {
             return self.next_vnode(cx, None);
         };
-        if !self.prefetch.may_run(&cx.replica, (), || {
+        if !self.prefetch.may_run(&cx.replica.disk, (), || {
             vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)]
         }) {
             return;

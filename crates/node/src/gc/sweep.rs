@@ -9,7 +9,7 @@ use crate::cluster::clocks::WallClock;
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::expiry::SLICE_EVERY_US;
-use crate::replica::prefetch::Prefetch;
+use crate::replica::disk::prefetch::Prefetch;
 use crate::time::Time;
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Worker for Sweeper {
             }
             targets
         };
-        if !self.prefetch.may_run(replica, (), targets) {
+        if !self.prefetch.may_run(&replica.disk, (), targets) {
             self.next = Some(cx.now);
             return;
         }

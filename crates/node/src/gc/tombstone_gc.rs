@@ -41,7 +41,7 @@ use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
 use crate::logging::{Cause, log_failure};
 use crate::replica::deletion::tombstones::IndexPage;
-use crate::replica::prefetch::Prefetch;
+use crate::replica::disk::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
 use crate::replica::units::rate_limit_bytes;
 use crate::time::Time;
@@ -131,7 +131,8 @@ impl Worker for TombstoneGc {
         } else {
             ROUNDS_MAX
         };
-        let has_capacity = self.rounds.len() < rounds_max && cx.replica.check_backlog().is_ok();
+        let has_capacity =
+            self.rounds.len() < rounds_max && cx.replica.disk.check_backlog().is_ok();
         (has_capacity && !self.prefetch.is_waiting()).then_some(due)
     }
 
@@ -218,14 +219,14 @@ impl TombstoneGc {
             return;
         }
         let from = pass.from.clone();
-        if !self.prefetch.may_run(&cx.replica, vnode, || {
+        if !self.prefetch.may_run(&cx.replica.disk, vnode, || {
             vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)]
         }) {
             return;
         }
         let starts: Vec<(NodeId, u128)> = primaries
             .iter()
-            .map(|node| (*node, cx.replica.peer_run_id(*node)))
+            .map(|node| (*node, cx.replica.disk.rollback().peer_run_id(*node)))
             .collect();
         if pass.starts != starts {
             pass.starts = starts;

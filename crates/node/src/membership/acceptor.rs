@@ -134,7 +134,10 @@ impl Membership {
 
     /// Writes a promise to disk. The reply to the proposer is held back until the write is durable.
     fn store_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
-        cx.replica.store_layout_promise(&promise).map_err(|_| ())?;
+        cx.replica
+            .disk
+            .store_layout_promise(&promise)
+            .map_err(|_| ())?;
         self.promised = Some(promise);
         Ok(())
     }

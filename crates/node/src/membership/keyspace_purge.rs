@@ -20,7 +20,7 @@ use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::has_replicas_in;
 use crate::context::NodeContext;
 use crate::membership::Membership;
-use crate::replica::metadata::PurgeMarkerUpdate;
+use crate::replica::disk::metadata::PurgeMarkerUpdate;
 
 /// The progress of erasing a keyspace that has left this node's region.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +52,7 @@ impl Membership {
         }
         self.keyspace_purges = cx
             .replica
+            .disk
             .pending_keyspace_purges()?
             .into_iter()
             .map(|keyspace| (keyspace, KeyspacePurge::Cleanup))
@@ -106,14 +107,14 @@ impl Membership {
             }
             if matches!(stage, KeyspacePurge::Handoff)
                 && !has_misplaced_hints
-                && let Ok(seq) = cx.replica.force_sync()
+                && let Ok(seq) = cx.replica.disk.force_sync()
             {
                 stage = KeyspacePurge::Compaction(seq);
             }
             self.keyspace_purges.insert(keyspace, stage);
             if let KeyspacePurge::Compaction(seq) = stage
-                && cx.replica.purge_deleted_data(seq)
-                && cx.replica.finish_keyspace_purge(keyspace).is_ok()
+                && cx.replica.disk.purge_deleted_data(seq)
+                && cx.replica.disk.finish_keyspace_purge(keyspace).is_ok()
             {
                 self.keyspace_purges.remove(&keyspace);
             }

@@ -296,6 +296,7 @@ impl Membership {
         let keyspace_purges = self.update_keyspace_purges(cx, &merged);
         if let Ok(seq) = cx
             .replica
+            .disk
             .store_layouts(merged.known(), &keyspace_purges, retires)
         {
             self.awaiting_disk = Some((seq, merged));
@@ -306,7 +307,7 @@ impl Membership {
     pub(crate) fn take_durable_layouts(&mut self, cx: &mut NodeContext) -> Option<LayoutView> {
         let (_, layouts) = self
             .awaiting_disk
-            .take_if(|(seq, _)| cx.replica.is_synced(*seq))?;
+            .take_if(|(seq, _)| cx.replica.disk.is_synced(*seq))?;
         Some(layouts)
     }
 }

@@ -32,7 +32,7 @@ macro_rules! workers {
 
 impl NodeContext {
     pub(super) fn can_run_maintenance(&self) -> bool {
-        self.replica.disk_failure().is_none()
+        self.replica.disk.disk_failure().is_none()
     }
 }
 
@@ -54,7 +54,7 @@ impl Node {
             self.cx
                 .reply(waiter, ReplicaReply::Rejected(Rejection::Overloaded));
         }
-        if self.cx.replica.check_backlog().is_err() {
+        if self.cx.replica.disk.check_backlog().is_err() {
             self.cx.jobs.back_off(now);
         }
         let due = self

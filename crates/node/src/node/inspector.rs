@@ -9,11 +9,11 @@ use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
 use crate::api::WorkClass;
+use crate::cluster::buckets::is_internal_bucket;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker as _;
 use crate::node::Node;
 use crate::permissions::Permission;
-use crate::replica::merkle::hashes::is_internal_bucket;
 
 /// A read-only view of a [`Node`], for tests and the simulator. A driver needs none of its methods.
 /// Some of them read the disk without a prefetch.
@@ -85,13 +85,13 @@ impl Inspector<'_> {
     /// The number of the last commit that is durable enough to be acknowledged.
     #[must_use]
     pub fn commits(&self) -> u64 {
-        self.cx.replica.commit_report().number
+        self.cx.replica.disk.rollback().commit_report().number
     }
 
     /// The highest commit number that this node remembers for another node.
     #[must_use]
     pub fn highest_known_commit(&self, node: NodeId) -> u64 {
-        self.cx.replica.highest_known_commit(node)
+        self.cx.replica.disk.rollback().highest_known_commit(node)
     }
 
     /// Returns the dots that this node has seen for a key, in one generation of its bucket. The

@@ -98,7 +98,7 @@ impl KeyspaceSizeEstimator {
         let mut budget = STATUS_UNITS;
         let units = STATUS_UNITS / outdated.len().max(1);
         for (keyspace, keys) in outdated {
-            let records = if cx.replica.has_slow_reads() {
+            let records = if cx.replica.disk.has_slow_reads() {
                 scrubbed_records(cx, &keys.vnodes)
             } else if budget > 0 {
                 cx.replica.sample_records(&keys.vnodes, units)

@@ -145,7 +145,7 @@ impl Node {
                 self.cx.emit(Event::LayoutSuperseded);
             }
             let history = self.cx.build_history_update(&before);
-            let _ = self.cx.replica.record_chosen_layouts(&history);
+            let _ = self.cx.replica.disk.record_chosen_layouts(&history);
             self.membership.forget_promise();
         }
         self.coordinator.invalidate_layout_json();

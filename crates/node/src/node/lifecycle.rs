@@ -33,10 +33,10 @@ impl Node {
     /// Applies a change that may affect the lifecycle, and performs the resulting transitions.
     /// After a loss of state, all vnodes restart their exchanges.
     pub(crate) fn update_lifecycle(&mut self, change: impl FnOnce(&mut Self)) {
-        let losses = self.cx.replica.losses();
+        let losses = self.cx.replica.disk.rollback().losses();
         change(self);
         self.cx.advance_lifecycle();
-        if self.cx.replica.losses() > losses {
+        if self.cx.replica.disk.rollback().losses() > losses {
             self.anti_entropy.restart_exchanges(&mut self.cx);
             self.anti_entropy
                 .schedule_comparisons(&mut self.cx, |_, _| true);
@@ -64,7 +64,9 @@ impl Node {
         let reply = ReplicaReply::Maintenance(Box::new(MaintenanceReply::Handshake(response)));
         if !needs_sync {
             self.cx.reply(waiter, reply);
-        } else if let Some((waiter, reply)) = self.cx.replica.reply_when_all_synced(reply, waiter) {
+        } else if let Some((waiter, reply)) =
+            self.cx.replica.disk.reply_when_all_synced(reply, waiter)
+        {
             self.cx.reply(waiter, reply);
         }
     }

@@ -40,7 +40,7 @@ impl Node {
         }
         let expiry = self.cx.pending_request_deadlines();
         expiry
-            .chain(self.cx.replica.store_commit_reports_at())
+            .chain(self.cx.replica.disk.rollback().store_reports_at())
             .chain([self.commit_report_at])
             .min()
     }
@@ -62,10 +62,12 @@ impl Node {
         if self
             .cx
             .replica
-            .store_commit_reports_at()
+            .disk
+            .rollback()
+            .store_reports_at()
             .is_some_and(|at| at <= now)
         {
-            self.cx.replica.store_commit_reports();
+            self.cx.replica.disk.store_commit_reports();
         }
         if self.commit_report_at <= now {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY + self.cx.draw_report_jitter());
@@ -78,7 +80,11 @@ impl Node {
                 .layout_learned_at
                 .is_some_and(|at| now.since(at) >= COMMIT_REPORT_EVERY)
             {
-                self.cx.replica.verify_after_timeout(&self.cx.reachable);
+                self.cx
+                    .replica
+                    .disk
+                    .rollback_mut()
+                    .verify_after_timeout(&self.cx.reachable);
             }
             self.continue_lifecycle();
             self.resume_stalled_logs();
@@ -254,7 +260,13 @@ impl Node {
     /// local commit number, this node has lost state.
     fn on_remembered_commit(&mut self, peer: NodeId, remembered_commit: u64) {
         self.update_lifecycle(|node| {
-            if node.cx.replica.check_for_loss(peer, remembered_commit) {
+            if node
+                .cx
+                .replica
+                .disk
+                .rollback_mut()
+                .check_for_loss(peer, remembered_commit)
+            {
                 node.cx.emit(Event::LossDetected);
                 node.cx.record_loss(remembered_commit);
             }
@@ -270,7 +282,8 @@ impl Node {
             // Send the peer a new report after its first one. Until this node appeared in the
             // peer's layouts, the peer ignored its reports.
             peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
-            let has_restarted = !is_first && self.cx.replica.peer_run_id(from) != report.open;
+            let has_restarted =
+                !is_first && self.cx.replica.disk.rollback().peer_run_id(from) != report.open;
             peer.full = report
                 .full
                 .map(|(free, needed)| LowDiskSpace { free, needed });
@@ -293,6 +306,8 @@ impl Node {
         }
         self.cx
             .replica
+            .disk
+            .rollback_mut()
             .record_peer_report(self.cx.now, from, &report)
     }
 
@@ -413,7 +428,7 @@ impl Node {
                 let replica = &mut self.cx.replica;
                 let period = sync_period(&message);
                 if let Some((waiter, reply)) =
-                    replica.reply_after_group_commit(reply, waiter, period)
+                    replica.disk.reply_after_group_commit(reply, waiter, period)
                 {
                     self.cx.reply(waiter, reply);
                 }
@@ -455,7 +470,7 @@ impl Node {
             Err(rejection) => ReplicaReply::Rejected(rejection),
         };
         // Hold the reply until earlier commits are written, as for the result of a read.
-        if let Some((waiter, reply)) = self.cx.replica.reply_when_all_written(reply, waiter) {
+        if let Some((waiter, reply)) = self.cx.replica.disk.reply_when_all_written(reply, waiter) {
             self.cx.reply(waiter, reply);
         }
     }

@@ -261,7 +261,7 @@ impl Node {
                     self.cx.emit(Event::HintStored);
                 }
                 if !merge.route.quiet
-                    && let Some((waiter, synced)) = self.cx.replica.wait_for(due, waiter)
+                    && let Some((waiter, synced)) = self.cx.replica.disk.wait_for(due, waiter)
                 {
                     let merged = ReplicaReply::Merged { synced };
                     self.cx.reply(waiter, merged);
@@ -307,9 +307,9 @@ impl Node {
                         Ok((due, written)) => {
                             self.coordinator.account_reply_bytes(id, &written);
                             self.cx.enqueue(LocalMessage::Written(id, written));
-                            if let Some((waiter, synced)) =
-                                due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Local(id)))
-                            {
+                            if let Some((waiter, synced)) = due.and_then(|due| {
+                                self.cx.replica.disk.wait_for(due, Waiter::Local(id))
+                            }) {
                                 let merged = ReplicaReply::Merged { synced };
                                 self.cx.reply(waiter, merged);
                             }

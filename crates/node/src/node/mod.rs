@@ -238,7 +238,7 @@ impl Node {
                 }
             }
             Input::DiskFailed(reason) => {
-                for waiter in self.cx.replica.on_disk_failure(reason.clone()) {
+                for waiter in self.cx.replica.disk.on_disk_failure(reason.clone()) {
                     let rejected = ReplicaReply::Rejected(Rejection::DiskFailed(reason.clone()));
                     self.cx.reply(waiter, rejected);
                 }
@@ -297,12 +297,12 @@ impl Node {
             Input::HostStats(host_stats) => {
                 let full = host_stats.low_disk_space();
                 let have_reads_changed = host_stats.reads_hang != self.cx.host_stats.reads_hang;
-                if full.is_some() != self.cx.replica.is_full() || have_reads_changed {
+                if full.is_some() != self.cx.replica.disk.is_full() || have_reads_changed {
                     // Report the change immediately, because other nodes route and reject requests
                     // based on it.
                     self.commit_report_at = now;
                 }
-                self.cx.replica.set_full(full);
+                self.cx.replica.disk.set_full(full);
                 // Count a peer's full disk as low space too, because that peer can free space only
                 // if this node confirms its tombstones.
                 let is_low_on_space = host_stats.is_low_on_space()
@@ -312,7 +312,7 @@ impl Node {
                         .values()
                         .any(|peer| peer.up && peer.full.is_some());
                 self.cx.scheduler.set_low_on_space(is_low_on_space);
-                self.cx.replica.reclaim_space(DiskSpace {
+                self.cx.replica.disk.reclaim_space(DiskSpace {
                     free_bytes: host_stats.disk_free_bytes.unwrap_or(u64::MAX),
                     is_nearly_full: full.is_some(),
                 });
@@ -349,7 +349,7 @@ impl Node {
         }
         self.advance_owners_and_proposers();
         self.coordinator.confirm_shutdowns(&mut self.cx);
-        self.cx.replica.request_group_commit(now);
+        self.cx.replica.disk.request_group_commit(now);
         self.report_expired();
         self.report_corruption();
     }
@@ -365,7 +365,7 @@ impl Node {
     /// and repeats both steps until this returns `None`.
     #[must_use = "the result must be passed back as an input"]
     pub fn submit(&mut self) -> Option<Input> {
-        self.cx.replica.submit().map(|event| match event {
+        self.cx.replica.disk.submit().map(|event| match event {
             CommitEvent::Durable(durable_up_to) => Input::Durable(durable_up_to),
             CommitEvent::DiskFailed(reason) => Input::DiskFailed(reason),
         })
@@ -382,7 +382,7 @@ impl Node {
             .chain(timer)
             .chain(self.cx.parked.expires_at())
             .chain(self.maintenance_due_at())
-            .chain(self.cx.replica.group_commit_at())
+            .chain(self.cx.replica.disk.group_commit_at())
             .chain(self.schema.parked_due_at());
         Some(deadlines.fold(self.schema.next_comparison_at(), Time::min))
     }

@@ -4,7 +4,7 @@
 //! - Replica requests are parked here, and client writes in `coordinator::prefetch`.
 //!   `context::parked` holds both, in arrival order.
 //! - Background work and listings run in steps, and check their
-//!   [`Prefetch`](crate::replica::prefetch::Prefetch) before each step.
+//!   [`Prefetch`](crate::replica::disk::prefetch::Prefetch) before each step.
 
 use std::time::Duration;
 

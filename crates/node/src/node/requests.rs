@@ -179,7 +179,7 @@ impl Node {
                 .buckets
                 .bucket_names_with_coverage(KeyspaceCoverage::NoReplicas),
             keyspaces: Vec::new(),
-            has_failed_disk: self.cx.replica.disk_failure().is_some(),
+            has_failed_disk: self.cx.replica.disk.disk_failure().is_some(),
             are_hints_full: self
                 .cx
                 .replica

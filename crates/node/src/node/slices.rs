@@ -32,7 +32,7 @@ impl Node {
             return;
         };
         let backlog_max = self.cx.config.limits.disk_backlog_bytes_max / DELETION_BACKLOG_SHARE;
-        if class == WorkClass::Deletion && self.cx.replica.backlog_bytes() > backlog_max {
+        if class == WorkClass::Deletion && self.cx.replica.disk.backlog_bytes() > backlog_max {
             self.cx.scheduler.pause(class, now.after(DISK_PAUSE));
             return self.cx.jobs.queue.push_back(queued);
         }
@@ -41,11 +41,12 @@ impl Node {
         } else {
             Priority::Request
         };
-        let may_run = queued
-            .prefetch
-            .may_run_with_priority(priority, &self.cx.replica, (), || {
-                self.job_prefetch_targets(&mut queued.job)
-            });
+        let may_run =
+            queued
+                .prefetch
+                .may_run_with_priority(priority, &self.cx.replica.disk, (), || {
+                    self.job_prefetch_targets(&mut queued.job)
+                });
         if !may_run {
             // The job has not run yet, so it keeps its place in the queue.
             return self.cx.jobs.queue.push_front(queued);
@@ -58,7 +59,10 @@ impl Node {
             );
         // After waiting for the disk, a job keeps its full work budget, so that it uses all its
         // prefetched rows.
-        if copies_records && self.cx.scheduler.is_busy(now) && !self.cx.replica.has_slow_reads() {
+        if copies_records
+            && self.cx.scheduler.is_busy(now)
+            && !self.cx.replica.disk.has_slow_reads()
+        {
             units = units.min(BUSY_COPY_UNITS);
         }
         let reply = match &mut queued.job {

@@ -65,7 +65,7 @@ impl Node {
     /// # Errors
     /// Returns the reason why the node is not ready.
     pub fn ready(&self) -> Result<(), String> {
-        if let Some(reason) = self.cx.replica.disk_failure() {
+        if let Some(reason) = self.cx.replica.disk.disk_failure() {
             return Err(format!("disk failed: {reason}"));
         }
         if let Some(symptom) = self.symptom()
@@ -192,7 +192,7 @@ impl Node {
     /// The age of the oldest commit that was not yet durable at the latest input.
     #[must_use]
     pub fn disk_lag(&self) -> Duration {
-        self.cx.replica.disk_lag(self.cx.now)
+        self.cx.replica.disk.disk_lag(self.cx.now)
     }
 
     /// Returns the size and counters of the cache for large collections.
@@ -204,7 +204,7 @@ impl Node {
     /// The storage of this node, for the driver's statistics and for tests.
     #[must_use]
     pub fn storage(&self) -> &dyn Storage {
-        self.cx.replica.storage_for_driver()
+        self.cx.replica.disk.storage_for_driver()
     }
 
     /// Returns the storage so that the driver can close it. First persists the Merkle tree hashes,
@@ -212,7 +212,7 @@ impl Node {
     #[must_use]
     pub fn into_storage(mut self) -> Box<dyn Storage> {
         let own = self.cx.own_vnodes();
-        self.cx.replica.store_commit_reports();
+        self.cx.replica.disk.store_commit_reports();
         self.cx.replica.store_hashes(&own);
         self.cx.replica.into_storage()
     }
@@ -220,14 +220,14 @@ impl Node {
     /// The size of the writes queued for this node's disk, in bytes.
     #[must_use]
     pub fn disk_backlog_bytes(&self) -> u64 {
-        self.cx.replica.backlog_bytes() as u64
+        self.cx.replica.disk.backlog_bytes() as u64
     }
 
     /// Whether the state loss reported through [`Config::loss`](crate::Config::loss) has been
     /// persisted, after which the driver need not report it again.
     #[must_use]
     pub fn is_loss_recorded(&self) -> bool {
-        self.cx.replica.is_loss_recorded()
+        self.cx.replica.disk.is_loss_recorded()
     }
 
     // ---- Status ----

@@ -8,7 +8,7 @@ use quorate_protocol::{
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::durability::CommitBarrier;
+use crate::replica::disk::commits::CommitBarrier;
 use crate::replica::rows::meta;
 use crate::replica::write::merge::MergeSource;
 
@@ -63,7 +63,7 @@ impl<W> Replica<W> {
     pub(crate) fn delete_acceptor_rows(&mut self) {
         let mut batch = Batch::new();
         meta::delete_acceptor_rows(&mut batch);
-        self.commit_unchecked(batch, DurabilityLevel::Written);
+        self.disk.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
     /// Returns the persistent state of all acceptors.
@@ -86,7 +86,7 @@ impl<W> Replica<W> {
     /// Casts a vote and commits the updated row. The caller must first merge the chosen entries of
     /// an `Accept`, and then pass the vote to [`Replica::reply_when_vote_synced`].
     pub(crate) fn vote(&mut self, vnode: VnodeId, phase: &Phase) -> Result<Vote, Rejection> {
-        self.check_disk()?;
+        self.disk.check_disk()?;
         let acceptor = self.acceptors.entry(vnode).or_default();
         acceptor.checks_since_vote = 0;
         if phase.ballot() < acceptor.row.promised {
@@ -120,7 +120,7 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         theirs: &AcceptorRow,
     ) -> Result<(), Rejection> {
-        self.check_disk()?;
+        self.disk.check_disk()?;
         self.advance_acceptor_row(vnode, theirs.promised, &theirs.accepted);
         Ok(())
     }
@@ -140,12 +140,12 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         meta::put_acceptor_row(vnode, row, &mut batch);
         if is_new {
-            self.commit_numbered(batch, DurabilityLevel::Synced);
-            let due = self.last_barrier(DurabilityLevel::Synced);
+            self.disk.commit_numbered(batch, DurabilityLevel::Synced);
+            let due = self.disk.last_barrier(DurabilityLevel::Synced);
             self.acceptors.entry(vnode).or_default().due = Some(due);
         } else {
             // A truncation needs no sync, because the longer log is valid too.
-            self.commit_unchecked(batch, DurabilityLevel::Written);
+            self.disk.commit_unchecked(batch, DurabilityLevel::Written);
         }
     }
 
@@ -166,7 +166,7 @@ impl<W> Replica<W> {
     ) -> Option<(W, ReplicaReply)> {
         let reply = ReplicaReply::Vote(vote);
         match self.acceptors.get(&vnode).and_then(|acceptor| acceptor.due) {
-            Some(due) => self.reply_when_synced(due, reply, waiter),
+            Some(due) => self.disk.reply_when_synced(due, reply, waiter),
             None => Some((waiter, reply)),
         }
     }

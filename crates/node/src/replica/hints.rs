@@ -16,9 +16,9 @@ use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
+use crate::replica::disk::commits::{CommitBarrier, durability_level};
 use crate::replica::dots::VnodeDots;
 use crate::replica::dots::generator::Role;
-use crate::replica::durability::{CommitBarrier, durability_level};
 use crate::replica::rows::hints::{self, Hint, HintKey, HintPage, HintUsage};
 use crate::replica::rows::{KeyRef, decode, unreadable};
 use crate::replica::vnode::DotsLoadState;
@@ -58,7 +58,7 @@ impl<W> Replica<W> {
     }
 
     /// Stores the changes of a merge as hints for `target`. Pass the result to
-    /// [`Replica::wait_for`] before acknowledging the hints.
+    /// [`Disk::wait_for`] before acknowledging the hints.
     ///
     /// # Errors
     /// A rejection, if there is no room for the hints or the disk has failed. Then nothing is
@@ -94,11 +94,12 @@ impl<W> Replica<W> {
         all_targets: &[NodeId],
         limit: u64,
     ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
-        self.check_backlog()?;
+        self.disk.check_backlog()?;
         let mut records =
             write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all_targets))?;
         if self.dots(write.vnode).is_none() {
-            let dots = VnodeDots::load(&*self.storage, write.vnode).map_err(|e| unreadable(&e))?;
+            let dots =
+                VnodeDots::load(self.disk.storage(), write.vnode).map_err(|e| unreadable(&e))?;
             self.vnode_state(write.vnode).dots = DotsLoadState::Loaded(Box::new(dots));
         }
         let key_changes = self.compute_changes(write, &mut records, Role::Fallback)?;
@@ -151,14 +152,11 @@ impl<W> Replica<W> {
             Err(rejection) => ReplicaReply::Rejected(rejection),
         };
         let key_ref = KeyRef::new(read.vnode, read.bucket, &read.key);
-        let unwritten = targets.iter().filter_map(|target| {
-            self.commits
-                .last_unwritten_commit(&hints::storage_key(*target, key_ref))
-        });
-        let seq = unwritten
-            .max()
-            .max(self.commits.generation_barrier(read.bucket));
-        self.commits.reply_when_written(seq, reply, waiter)
+        let rows = targets
+            .iter()
+            .map(|target| hints::storage_key(*target, key_ref));
+        self.disk
+            .reply_when_rows_written(read.bucket, rows, reply, waiter)
     }
 
     /// The hints of a key for any of `targets`, merged into one record.
@@ -200,7 +198,7 @@ impl<W> Replica<W> {
         row: &Bytes,
         expected: Option<&Bytes>,
     ) -> Result<bool, Rejection> {
-        self.check_disk()?;
+        self.disk.check_disk()?;
         let Some(stored) = hints::get(self.storage(), row)? else {
             return Ok(false);
         };
@@ -209,7 +207,7 @@ impl<W> Replica<W> {
         }
         let mut batch = Batch::new();
         self.put_hint_deletion(row, stored.len(), &mut batch);
-        self.commit_unchecked(batch, DurabilityLevel::Written);
+        self.disk.commit_unchecked(batch, DurabilityLevel::Written);
         Ok(true)
     }
 
@@ -287,13 +285,13 @@ impl<W> Replica<W> {
         limit: u64,
         batch: &mut Batch,
     ) -> Result<Option<Bytes>, Rejection> {
-        self.check_disk()?;
+        self.disk.check_disk()?;
         let stored = hints::get(self.storage(), &row)?;
         let mut record = decode(&stored.clone().unwrap_or_default())?;
         if record.merge(incoming).is_none() {
             return Ok(None);
         }
-        self.check_space()?;
+        self.disk.check_space()?;
         let encoded = record.encode();
         let before = stored.map_or(0, |stored| row.len() + stored.len()) as u64;
         let after = (row.len() + encoded.len()) as u64;
@@ -324,12 +322,12 @@ impl<W> Replica<W> {
         let level = durability_level(durable);
         // Even if nothing changed, sync if that is required, because a hint that was already here
         // may not be on disk yet.
-        if !batch.is_empty() || (durable && !self.is_all_synced()) {
-            self.commit_numbered(batch, level);
+        if !batch.is_empty() || (durable && !self.disk.is_all_synced()) {
+            self.disk.commit_numbered(batch, level);
             for row in rows {
-                self.mark_row_unwritten(row);
+                self.disk.mark_row_unwritten(row);
             }
         }
-        self.last_barrier(level)
+        self.disk.last_barrier(level)
     }
 }

@@ -11,9 +11,8 @@
 
 pub(crate) mod acceptor;
 pub(crate) mod deletion;
+pub(crate) mod disk;
 pub(crate) mod dots;
-pub(crate) mod durability;
-mod engine;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod head;
@@ -21,9 +20,7 @@ mod hints;
 mod large_counters;
 pub(crate) mod loader;
 pub(crate) mod merkle;
-pub(crate) mod metadata;
 pub(crate) mod notifications;
-pub(crate) mod prefetch;
 pub(crate) mod read;
 mod record_cache;
 pub(crate) mod recovery;
@@ -39,7 +36,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
+use quorate_storage::{Batch, Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
@@ -48,21 +45,19 @@ use crate::permissions::MemberState;
 use crate::replica::acceptor::Acceptor;
 use crate::replica::deletion::expired_data::GracePeriodEstimate;
 use crate::replica::deletion::expiry::SweepCursor;
+use crate::replica::disk::Disk;
 use crate::replica::dots::VnodeDots;
-use crate::replica::durability::CommitTracker;
 use crate::replica::large_counters::LargeCounters;
 use crate::replica::notifications::ChangeNotifier;
 use crate::replica::read::empty_ranges::EmptyRangeCache;
 use crate::replica::record_cache::RecordCache;
-use crate::replica::recovery::rollback::RollbackDetector;
 use crate::replica::rows::hints::HintUsage;
 use crate::replica::rows::records::RowThresholds;
 use crate::replica::rows::{KeyRef, corrupt_marks, meta, records, tombstone_index};
 use crate::replica::vnode::{DotsLoadState, Vnode};
-use crate::replica::write::reserve::DiskReserve;
 use crate::small_map::SmallMap;
 
-pub(crate) use durability::CommitBarrier;
+pub(crate) use disk::commits::CommitBarrier;
 pub(crate) use rows::corrupt_marks::{Corruption, CorruptionKind};
 
 pub(crate) use rows::{OwnedKey, corrupt, decode, encoded, unreadable};
@@ -71,7 +66,7 @@ pub(crate) use write::{VnodeWrite, WriteResult};
 
 /// The replica side of a node. `W` identifies a request that waits for the disk.
 pub(crate) struct Replica<W> {
-    storage: Box<dyn Storage>,
+    pub(crate) disk: Disk<W>,
     /// All vnodes with any state in memory.
     vnodes: BTreeMap<VnodeId, Vnode>,
     /// The vnodes with a corrupt clock whose rebuild has not begun.
@@ -93,7 +88,6 @@ pub(crate) struct Replica<W> {
     large_counters: LargeCounters,
     /// The row at which the trimming of residual tombstones resumes.
     trimmed: Option<Vec<u8>>,
-    rollback: RollbackDetector,
     member_state: MemberState,
     /// The dots of values that this replica rejected as already seen. A missing-value check decides
     /// whether they were deleted or lost (rule R3), and ignores vnodes that this node no longer
@@ -104,21 +98,16 @@ pub(crate) struct Replica<W> {
     /// even if the tombstones were purged in between. The check itself still runs again.
     found_deleted: BTreeSet<Dot>,
     rng: ChaCha12Rng,
-    /// Which commits are on disk, and which requests wait for them.
-    commits: CommitTracker<W>,
     clock_page_bytes: usize,
     carried_tombstone_bytes_max: usize,
     thresholds: RowThresholds,
     record_cache: RecordCache,
     dot_cache: DotCache,
-    reserve: DiskReserve,
     /// The wall-clock time of the input being processed.
     wall_clock: WallClock,
     /// The position of the expiry sweep.
     sweep: SweepCursor,
     in_grace_period: GracePeriodEstimate,
-    /// The commit that records a state loss reported by the driver at startup.
-    loss_at: Option<CommitSeq>,
     /// The number and size of the hints for each target.
     hints: SmallMap<NodeId, HintUsage>,
     empty_ranges: EmptyRangeCache,
@@ -135,14 +124,14 @@ impl<W> Replica<W> {
         mut rng: ChaCha12Rng,
         limits: &Limits,
     ) -> Result<Self, StorageError> {
-        let rollback = RollbackDetector::load(&*storage, &mut rng)?;
-        let corrupt_keys = corrupt_marks::count(&*storage)?;
+        let disk = Disk::new(storage, limits.disk_backlog_bytes_max, &mut rng)?;
+        let corrupt_keys = corrupt_marks::count(disk.storage())?;
         let mut vnodes: BTreeMap<VnodeId, Vnode> = BTreeMap::new();
-        for id in meta::incomplete_vnodes(&*storage)? {
+        for id in meta::incomplete_vnodes(disk.storage())? {
             vnodes.entry(id).or_default().is_incomplete = true;
         }
         let mut replica = Replica {
-            storage,
+            disk,
             vnodes,
             awaiting_rebuild: BTreeSet::new(),
             acceptors: BTreeMap::new(),
@@ -153,12 +142,10 @@ impl<W> Replica<W> {
             non_expiring: BTreeMap::new(),
             large_counters: LargeCounters::new(limits.totals_bytes_max),
             trimmed: None,
-            rollback,
             member_state: MemberState::default(),
             awaiting_check: BTreeMap::new(),
             found_deleted: BTreeSet::new(),
             rng,
-            commits: CommitTracker::new(limits.disk_backlog_bytes_max),
             clock_page_bytes: limits.clock_page_bytes,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
             thresholds: RowThresholds {
@@ -167,11 +154,9 @@ impl<W> Replica<W> {
             },
             record_cache: RecordCache::new(limits.record_cache_bytes),
             dot_cache: DotCache::new(limits.dot_cache_bytes),
-            reserve: DiskReserve::default(),
             wall_clock: WallClock::default(),
             sweep: SweepCursor::default(),
             in_grace_period: GracePeriodEstimate::default(),
-            loss_at: None,
             hints: SmallMap::new(),
             empty_ranges: EmptyRangeCache::default(),
             notifications: ChangeNotifier::default(),
@@ -181,7 +166,12 @@ impl<W> Replica<W> {
     }
 
     fn storage(&self) -> &dyn Storage {
-        &*self.storage
+        self.disk.storage()
+    }
+
+    /// Returns the engine, so that the driver can close it.
+    pub(crate) fn into_storage(self) -> Box<dyn Storage> {
+        self.disk.into_storage()
     }
 
     /// The wall-clock time of the input being processed.
@@ -197,7 +187,7 @@ impl<W> Replica<W> {
     pub(crate) fn clock(&self, id: VnodeId) -> Result<DotSet, StorageError> {
         match self.dots(id) {
             Some(dots) => Ok(dots.clock().to_set()),
-            None => Ok(VnodeDots::load(&*self.storage, id)?.clock().to_set()),
+            None => Ok(VnodeDots::load(self.disk.storage(), id)?.clock().to_set()),
         }
     }
 
@@ -206,7 +196,7 @@ impl<W> Replica<W> {
     pub(crate) fn seen(&self, id: VnodeId) -> Result<DotSet, StorageError> {
         match self.dots(id) {
             Some(dots) => Ok(dots.copy_of_seen()),
-            None => Ok(VnodeDots::load(&*self.storage, id)?.copy_of_seen()),
+            None => Ok(VnodeDots::load(self.disk.storage(), id)?.copy_of_seen()),
         }
     }
 
@@ -335,7 +325,7 @@ impl<W> Replica<W> {
 
     /// Returns a vnode's dots, loading them on first use.
     fn vnode(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
-        self.check_disk()?;
+        self.disk.check_disk()?;
         self.vnode_unchecked(id)
     }
 
@@ -343,7 +333,7 @@ impl<W> Replica<W> {
     fn vnode_unchecked(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
         let vnode = self.vnodes.entry(id).or_default();
         if let DotsLoadState::Unused = vnode.dots {
-            vnode.dots = match VnodeDots::load(&*self.storage, id) {
+            vnode.dots = match VnodeDots::load(self.disk.storage(), id) {
                 Ok(dots) => {
                     DotsLoadState::Loaded(Box::new(dots.split_above(self.clock_page_bytes)))
                 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use quorate_causal::{Record, RecordDiff};
 use quorate_crdt::{LazyIndex, is_missing_data};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
+use quorate_storage::{PrefetchSkipRule, PrefetchTarget, Row};
 
 use crate::api::RecordCacheStats;
 use crate::replica::Replica;
@@ -186,6 +187,30 @@ impl<W> Replica<W> {
                 &*entry.loaded.record,
             ))
         })
+    }
+
+    /// Returns the prefetch targets for a request's rows. A record in the record cache needs only
+    /// its head row.
+    pub(crate) fn request_targets(
+        &self,
+        rows: &[Row],
+        shortcut: Option<PrefetchSkipRule>,
+    ) -> Vec<PrefetchTarget> {
+        let is_cached = |row: &Row| self.record_cache.peek(&row.1).is_some();
+        if let Some(shortcut) = shortcut
+            && !rows.iter().any(is_cached)
+        {
+            return vec![PrefetchTarget::Either(shortcut, rows.to_vec())];
+        }
+        let mut targets = Vec::with_capacity(rows.len());
+        for row in rows {
+            targets.push(if is_cached(row) {
+                PrefetchTarget::Either(PrefetchSkipRule::if_present(row.clone()), Vec::new())
+            } else {
+                PrefetchTarget::Row(row.clone())
+            });
+        }
+        targets
     }
 
     /// Like [`Replica::load_record`], but takes a large record out of the cache. Return it with

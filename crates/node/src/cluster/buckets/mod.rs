@@ -40,7 +40,7 @@ mod superseded;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use quorate_crdt::{Action, KeyGrouping, KindProperties, ValueSemantics};
 use quorate_protocol::{
@@ -695,4 +695,10 @@ fn effective_quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDef
         sloppy: given.sloppy.unwrap_or(defaults.sloppy),
         auto_create: defaults.auto_create,
     }
+}
+
+/// Whether this is the cluster's internal bucket, whose keys are not counted.
+pub(crate) fn is_internal_bucket(bucket: BucketId) -> bool {
+    static OWN: LazyLock<BucketId> = LazyLock::new(|| BucketId::new(CLUSTER_BUCKET, 0));
+    bucket.with_generation(0) == *OWN
 }

@@ -271,7 +271,7 @@ impl NodeContext {
     /// overloaded disk lags but still progresses.
     fn check_syncs(&mut self) {
         let health = &mut self.health;
-        let oldest = self.replica.oldest_commit_at();
+        let oldest = self.replica.disk.oldest_commit_at();
         let is_stuck = oldest.is_some() && oldest == health.oldest_commit_at;
         health.suspicion = health.syncs.record_round(&SYNCS_HANG, is_stuck);
         health.oldest_commit_at = oldest;
@@ -283,7 +283,7 @@ impl NodeContext {
                 Some(Symptom::SyncsHang | Symptom::Slow | Symptom::SlowLink)
             )
         {
-            self.replica.probe_disk();
+            self.replica.disk.probe_disk();
             health.oldest_commit_at = Some(self.now);
         }
     }
@@ -461,7 +461,7 @@ impl NodeContext {
 
     fn has_full_disk(&self, node: NodeId) -> bool {
         let peer = self.peers.get(&node);
-        peer.map_or_else(|| self.replica.is_full(), |peer| peer.full.is_some())
+        peer.map_or_else(|| self.replica.disk.is_full(), |peer| peer.full.is_some())
     }
 
     /// Whether a node is up, has disk space, and is not suspected. A slow link counts only if
@@ -513,7 +513,7 @@ impl NodeContext {
     /// Whether this node's disk lags far behind that of another node in its region. An idle
     /// peer counts as fast as the median.
     pub(crate) fn lags_behind(&self, node: NodeId) -> bool {
-        let lag = self.replica.disk_lag(self.now);
+        let lag = self.replica.disk.disk_lag(self.now);
         if lag < LATE {
             return false;
         }

@@ -189,8 +189,8 @@ impl NodeContext {
         let detector = &mut self.health.slowness;
         let is_measured = std::mem::take(&mut detector.has_new_sync);
         let is_relevant = is_bad || detector.verdict.is_some() || self.has_slow_peer_disk();
-        if is_relevant && !is_measured && self.replica.disk_lag(self.now) < ROUND {
-            self.replica.probe_disk();
+        if is_relevant && !is_measured && self.replica.disk.disk_lag(self.now) < ROUND {
+            self.replica.disk.probe_disk();
             self.health.slowness.is_probing = true;
         }
     }

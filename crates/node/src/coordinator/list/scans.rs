@@ -390,7 +390,7 @@ impl Coordinator {
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
             if job.may_begin_immediately()
-                && !cx.replica.has_slow_reads()
+                && !cx.replica.disk.has_slow_reads()
                 && let Some(reply) = job.run_next_slice(&mut cx.replica, units)
             {
                 cx.reply_when_written(waiter, reply);

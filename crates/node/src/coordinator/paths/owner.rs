@@ -201,8 +201,8 @@ pub(super) fn required_remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
 /// Rejects a request up front if this node would reject it as the owner, so that ownership does not
 /// move needlessly.
 fn check_may_own(cx: &NodeContext, req: &KeyRequest) -> Result<(), Rejection> {
-    if cx.replica.is_full() && may_add_data(req) {
-        cx.replica.check_space_for_bucket(req.target.id)?;
+    if cx.replica.disk.is_full() && may_add_data(req) {
+        cx.replica.disk.check_space_for_bucket(req.target.id)?;
     }
     if req.target.policy.values.owner_needs_accurate_clock() {
         cx.check_clock()?;

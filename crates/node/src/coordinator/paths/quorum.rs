@@ -184,7 +184,7 @@ pub(super) fn candidates(
 fn can_serve_locally(cx: &NodeContext, request: &Request, target: &KeyTarget) -> bool {
     let returns_body = request.options().is_some_and(|options| options.return_body);
     cx.may(permission_to_coordinate(target.id))
-        && (!request.is_write() || cx.replica.check_space_for_bucket(target.id).is_ok())
+        && (!request.is_write() || cx.replica.disk.check_space_for_bucket(target.id).is_ok())
         && (!returns_body || cx.replica.may(Permission::ServeQuorumReads, target.vnode))
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn check_space_and_clock(
 ) -> Result<(), Rejection> {
     for KeyWritePlan { target, plan, .. } in &write_plan.keys {
         if plan.write.adds() {
-            cx.replica.check_space_for_bucket(target.id)?;
+            cx.replica.disk.check_space_for_bucket(target.id)?;
             cx.check_peer_space(target, &requirements.pw, false)?;
             cx.check_peer_space(target, &requirements.w, requirements.sloppy)?;
             cx.check_peer_space(target, &requirements.dw, requirements.sloppy)?;

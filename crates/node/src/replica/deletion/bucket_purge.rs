@@ -134,7 +134,7 @@ impl BucketPurgeJob {
         for (row, record_bytes) in &hints {
             replica.put_hint_deletion(row, *record_bytes, &mut batch);
         }
-        let is_committed = replica.commit(batch).is_ok();
+        let is_committed = replica.disk.commit(batch).is_ok();
         Ok(PurgeProgress {
             hints_dropped: hints.len(),
             is_finished,

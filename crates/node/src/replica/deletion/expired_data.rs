@@ -118,7 +118,7 @@ impl<W> Replica<W> {
         KeyTombstones { bucket, key, .. }: &KeyTombstones,
         confirmed: &DotSet,
     ) -> Option<u64> {
-        self.check_backlog().ok()?;
+        self.disk.check_backlog().ok()?;
         let record = self.load_record(vnode, *bucket, key).ok()?;
         let dots = expired(&record, self.wall_clock.expired_up_to_ms);
         if !confirmed.covers(&dots) || self.is_corrupt(vnode, *bucket, key).ok()? {
@@ -128,7 +128,7 @@ impl<W> Replica<W> {
         let before = RecordIndexInfo::from_record(&record);
         let mut batch = Batch::new();
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
-        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
         Some(payload_bytes(&smaller, &dots))
     }
 
@@ -182,7 +182,7 @@ impl<W> Replica<W> {
         let mut scanned = 0;
         let mut next = None;
         // This is only an estimate, so read errors are ignored.
-        let _ = expiry_index::visit(&*self.storage, &estimate.from, &to, |row, _| {
+        let _ = expiry_index::visit(self.disk.storage(), &estimate.from, &to, |row, _| {
             if scanned == MEASURED_ROWS_MAX {
                 next = Some(row.to_vec());
                 return ControlFlow::Break(());

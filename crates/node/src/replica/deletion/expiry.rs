@@ -126,8 +126,9 @@ impl<W> Replica<W> {
         let expired_up_to_ms = up_to_ms.min(self.wall_clock.expired_up_to_ms);
         let to = position_for_expiry(expired_up_to_ms.saturating_add(1));
         let is_disk_ready = self
+            .disk
             .check_disk()
-            .and_then(|()| self.check_backlog())
+            .and_then(|()| self.disk.check_backlog())
             .is_ok();
         if expired_up_to_ms == 0 || !is_disk_ready || self.sweep.from[..] >= to[..] {
             return false;
@@ -218,7 +219,7 @@ impl<W> Replica<W> {
         }
         self.sweep.from = next;
         if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
+            self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
         has_more
     }

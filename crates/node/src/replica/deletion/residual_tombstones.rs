@@ -98,7 +98,7 @@ impl<W> Replica<W> {
     /// Counts the residual tombstones on the disk, and collects their counters.
     pub(in crate::replica) fn load_residual_tombstones(&mut self) -> Result<(), StorageError> {
         let vnodes = &mut self.vnodes;
-        let visited = residual::visit(&*self.storage, &residual::all(), |(id, ..), dots| {
+        let visited = residual::visit(self.disk.storage(), &residual::all(), |(id, ..), dots| {
             vnodes.entry(id).or_default().residual.add(&dots, true);
             ControlFlow::Continue(())
         });
@@ -267,7 +267,7 @@ impl<W> Replica<W> {
         if batch.is_empty() {
             return false;
         }
-        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
         self.trimmed.is_some()
     }
 

@@ -42,7 +42,7 @@ pub(crate) struct IndexPage {
 
 impl<W> Replica<W> {
     /// Merges tombstones, and returns those that this replica confirms, per key. Send the reply
-    /// with [`Replica::reply_after_group_commit`]. `obsolete` indicates for each key whether its
+    /// with [`Disk::reply_after_group_commit`]. `obsolete` indicates for each key whether its
     /// bucket generation has ended.
     pub(crate) fn confirm_tombstones(
         &mut self,
@@ -162,9 +162,9 @@ impl<W> Replica<W> {
         // already changed.
         let purged = touched.len() as u64;
         if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
+            self.disk.commit_numbered(batch, DurabilityLevel::Written);
             for row in touched {
-                self.mark_row_unwritten(row);
+                self.disk.mark_row_unwritten(row);
             }
         }
         result.map(|()| purged)
@@ -215,7 +215,7 @@ impl<W> Replica<W> {
         &mut self,
         local_vnodes: Vec<VnodeId>,
     ) -> Result<(), StorageError> {
-        if !tombstone_index::find_vnodes(&*self.storage, &mut self.vnodes_with_tombstones)? {
+        if !tombstone_index::find_vnodes(self.disk.storage(), &mut self.vnodes_with_tombstones)? {
             // Assume that every vnode has tombstones. Garbage collection later removes the vnodes
             // that have none from this set.
             self.vnodes_with_tombstones.extend(local_vnodes);
@@ -238,7 +238,7 @@ impl<W> Replica<W> {
             tombstone_index::put_marked(key_ref, mark.into(), &mut batch);
         }
         if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
+            self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
     }
 
@@ -358,7 +358,7 @@ impl<W> Replica<W> {
                 let mut batch = Batch::new();
                 let expiries = tombstone_index::delete(key_ref, &record, &mut batch);
                 self.sweep.rewind_for_expiries(&expiries);
-                self.commit_numbered(batch, DurabilityLevel::Written);
+                self.disk.commit_numbered(batch, DurabilityLevel::Written);
                 continue;
             }
             let entry = KeyTombstones {
@@ -381,7 +381,7 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         tombstone_index::put_unmarked(key_ref, &mut batch);
         self.vnodes_with_tombstones.insert(key_ref.vnode);
-        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
     }
 }
 

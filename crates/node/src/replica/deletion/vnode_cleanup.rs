@@ -108,6 +108,6 @@ impl<W> Replica<W> {
 
     /// Commits the deletes of a cleanup job's time slice. Fails if the disk has failed.
     pub(crate) fn apply_cleanup(&mut self, slice: CleanupBatch) -> Result<(), Rejection> {
-        self.commit(slice.batch)
+        self.disk.commit(slice.batch)
     }
 }

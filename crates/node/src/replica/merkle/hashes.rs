@@ -10,14 +10,14 @@
 //! nonce, which the last commit before shutdown stores and the first commit after startup deletes.
 
 use std::ops::ControlFlow;
-use std::sync::LazyLock;
 
 use quorate_causal::Digest;
 use quorate_merkle::{HashSum, Tree, leaf, position};
-use quorate_protocol::{BucketId, CLUSTER_BUCKET, VnodeId};
+use quorate_protocol::{BucketId, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 use rand::Rng as _;
 
+use crate::cluster::buckets::is_internal_bucket;
 use crate::replica::Replica;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::meta;
@@ -25,12 +25,6 @@ use crate::replica::rows::meta;
 /// A subtree gets another level of hash sums once it has this many times `Limits::slice_units`
 /// leaves. By default, that is 2,048 keys, so the sums take at most 16 bits per key.
 const DETAILED_FROM_SLICES: usize = 4;
-
-/// Whether this is the cluster's internal bucket, whose keys are not counted.
-pub(crate) fn is_internal_bucket(bucket: BucketId) -> bool {
-    static OWN: LazyLock<BucketId> = LazyLock::new(|| BucketId::new(CLUSTER_BUCKET, 0));
-    bucket.with_generation(0) == *OWN
-}
 
 /// A change to one key's Merkle leaf.
 #[derive(Clone, Copy, Debug)]
@@ -228,7 +222,7 @@ impl<W> Replica<W> {
             .unwrap_or_else(|| TreeHashBuilder::for_vnode(id));
         let bounds = leaves::vnode_bounds(id).resumed_at(loading.next.take().as_deref());
         let mut remaining = units.max(1);
-        let visited = leaves::visit(&*self.storage, &bounds, |row, digest| {
+        let visited = leaves::visit(self.disk.storage(), &bounds, |row, digest| {
             if remaining == 0 {
                 loading.next = Some(row.to_vec());
                 return ControlFlow::Break(());
@@ -265,7 +259,7 @@ impl<W> Replica<W> {
 
     /// Persists the tree hashes of these vnodes. No commit may follow until the next start.
     pub(crate) fn store_hashes(&mut self, vnodes: &[VnodeId]) {
-        if self.disk_failure().is_some() || self.is_full() {
+        if self.disk.disk_failure().is_some() || self.disk.is_full() {
             return;
         }
         let nonce: [u8; 16] = self.rng.random();
@@ -282,11 +276,11 @@ impl<W> Replica<W> {
             let encoded = [&hashes.own_keys.to_be_bytes()[..], &hashes.tree.encode()].concat();
             let mut batch = Batch::new();
             meta::put_hashes(*id, &nonce, &encoded, &mut batch);
-            self.commit_unchecked(batch, DurabilityLevel::Written);
+            self.disk.commit_unchecked(batch, DurabilityLevel::Written);
         }
         let mut batch = Batch::new();
         meta::put_hashes_nonce(&nonce, &mut batch);
-        self.commit_unchecked(batch, DurabilityLevel::Written);
+        self.disk.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
     /// Loads the persisted tree hashes of these vnodes, if they are valid. Call this before any
@@ -298,7 +292,7 @@ impl<W> Replica<W> {
         }
         let mut batch = Batch::new();
         meta::delete_hashes_nonce(&mut batch);
-        self.commit_unchecked(batch, DurabilityLevel::Written);
+        self.disk.commit_unchecked(batch, DurabilityLevel::Written);
         let Ok(Some(nonce)) = nonce else { return };
         for id in vnodes {
             let hashes = meta::hashes(self.storage(), *id, &nonce).and_then(|encoded| {

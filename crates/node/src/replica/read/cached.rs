@@ -29,7 +29,7 @@ impl<W> Replica<W> {
         if !snapshots::is_head(&stored) {
             return Ok(stored);
         }
-        let encoded = self.count_as_read(loaded.record.encode());
+        let encoded = self.disk.count_as_read(loaded.record.encode());
         self.record_cache.insert(key_ref, loaded);
         Ok(encoded)
     }
@@ -68,7 +68,7 @@ impl<W> Replica<W> {
         let reply_bytes = replies.iter().map(Reply::size).sum();
         let result = match check_size(reply_bytes) {
             Ok(()) if reply_bytes > record_bytes => return None,
-            checked => checked.map(|()| self.count_as_read(Reply::encode(&replies))),
+            checked => checked.map(|()| self.disk.count_as_read(Reply::encode(&replies))),
         };
         Some(SpeculativeReplies { digest, result })
     }

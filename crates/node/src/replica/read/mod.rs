@@ -38,7 +38,7 @@ fn checksum(encoded: &[u8]) -> u128 {
 
 impl<W> Replica<W> {
     /// Replies to a read. Returns the reply immediately if the record's last commit is on disk.
-    /// Otherwise, [`Replica::advance`] releases it later.
+    /// Otherwise, [`Disk::advance`] releases it later.
     ///
     /// Without this wait, a client could read and delete a value that is not on disk yet. If the
     /// replica then lost power, it would lose both that value and the tombstone of the older value
@@ -50,7 +50,8 @@ impl<W> Replica<W> {
     ) -> Option<(W, ReplicaReply)> {
         let reply = self.read_reply(read);
         let row = KeyRef::new(read.vnode, read.bucket, &read.key).row();
-        self.reply_when_record_written(read.bucket, &row, reply, waiter)
+        self.disk
+            .reply_when_rows_written(read.bucket, [&row], reply, waiter)
     }
 
     /// The reply to a read, whether or not the record is on disk yet. It includes expired values,

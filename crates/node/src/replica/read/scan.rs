@@ -511,11 +511,12 @@ impl ScanJob {
         let vnode = self.vnode(cursor.partition);
         let changes = replica.change_count(vnode);
         let Replica {
-            storage,
+            disk,
             empty_ranges,
             wall_clock,
             ..
         } = replica;
+        let storage = disk.storage();
         let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
         let range = self.remaining_range(cursor);
         let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
@@ -526,7 +527,7 @@ impl ScanJob {
         let mut failure = None;
         let mut stop = None;
         let visitor = |row: &[u8], stored: &[u8]| {
-            let record = &*match snapshots::resolve(&**storage, row, stored) {
+            let record = &*match snapshots::resolve(storage, row, stored) {
                 Ok(record) => record,
                 Err(error) => {
                     failure = Some(error);
@@ -578,7 +579,7 @@ impl ScanJob {
             is_hot,
             ..rows.as_range()
         };
-        let visited = records::visit(&**storage, row_range, visitor);
+        let visited = records::visit(storage, row_range, visitor);
         if let Err(error) = failure.map_or(visited, Err) {
             return Err(unreadable(&error));
         }
@@ -587,7 +588,7 @@ impl ScanJob {
             Some(last) => range.clone().up_to(last),
             None => range.clone(),
         };
-        self.add_requested_records(&**storage, &bucket, &scanned, &mut entries)?;
+        self.add_requested_records(storage, &bucket, &scanned, &mut entries)?;
         for entry in &entries {
             // Detect corruption before sending the record.
             decode(&entry.record)?;

@@ -83,7 +83,7 @@ impl<W> Replica<W> {
     ) -> bool {
         self.record_cache
             .take(&KeyRef::new(vnode, bucket, key).row());
-        if self.disk_failure().is_some() || self.is_corrupt(vnode, bucket, key) == Ok(true) {
+        if self.disk.disk_failure().is_some() || self.is_corrupt(vnode, bucket, key) == Ok(true) {
             return false;
         }
         self.corrupt_keys += 1;
@@ -96,7 +96,7 @@ impl<W> Replica<W> {
         }
         let mut batch = Batch::new();
         corrupt_marks::put(KeyRef::new(vnode, bucket, key), &mut batch);
-        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
         true
     }
 
@@ -120,7 +120,7 @@ impl<W> Replica<W> {
         key: &Bytes,
         theirs: &Record,
     ) -> Result<(), Rejection> {
-        self.reserve_repair_space(bucket, key, theirs)?;
+        self.disk.reserve_repair_space(bucket, key, theirs)?;
         self.vnode(vnode)?;
         let key_ref = KeyRef::new(vnode, bucket, key);
         let known = match records::get(self.storage(), key_ref) {
@@ -140,8 +140,8 @@ impl<W> Replica<W> {
         self.unmark_corrupt(vnode, bucket, key, &mut batch);
         let row = Bytes::from(key_ref.row());
         self.check_removal_watch(&row, theirs);
-        self.commit_numbered(batch, DurabilityLevel::Written);
-        self.mark_row_unwritten(row);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.mark_row_unwritten(row);
         Ok(())
     }
 
@@ -154,7 +154,7 @@ impl<W> Replica<W> {
         let removed = self.rewrite_record(*vnode, *bucket, key, &empty, &empty, &mut batch);
         if removed.is_ok() {
             self.unmark_corrupt(*vnode, *bucket, key, &mut batch);
-            let _ = self.commit(batch);
+            let _ = self.disk.commit(batch);
         }
     }
 

@@ -95,7 +95,7 @@ impl<W> Replica<W> {
         if !batch.is_empty() {
             // Commit even if the disk has failed. The next commit records why the vnodes are
             // incomplete, and a failed disk may still persist both commits.
-            self.commit_unchecked(batch, DurabilityLevel::Written);
+            self.disk.commit_unchecked(batch, DurabilityLevel::Written);
         }
     }
 
@@ -103,7 +103,7 @@ impl<W> Replica<W> {
     pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::delete_incomplete(vnode, &mut batch);
-        self.commit(batch)?;
+        self.disk.commit(batch)?;
         self.vnode_state(vnode).is_incomplete = false;
         Ok(())
     }
@@ -160,7 +160,7 @@ impl<W> Replica<W> {
         }
         let mut batch = Batch::new();
         self.put_leaf(vnode, bucket, key, stored, expected, &mut batch);
-        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
         Ok(true)
     }
 
@@ -307,7 +307,7 @@ impl<W> Replica<W> {
         }
         self.put_dots(vnode, &mut batch);
         if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
+            self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
     }
 
@@ -359,7 +359,7 @@ impl<W> Replica<W> {
         theirs: &Record,
         alive: &DotSet,
     ) -> Result<bool, Rejection> {
-        self.reserve_repair_space(bucket, key, theirs)?;
+        self.disk.reserve_repair_space(bucket, key, theirs)?;
         let mut record = self.load_record(vnode, bucket, key)?;
         let before = RecordIndexInfo::from_record(&record);
         let residual = self
@@ -406,8 +406,9 @@ impl<W> Replica<W> {
         self.put_record(vnode, bucket, key, &before, &record, &mut batch);
         self.vnode(vnode)?.add_to_clock(dots.into_iter());
         self.put_dots(vnode, &mut batch);
-        self.commit_numbered(batch, DurabilityLevel::Written);
-        self.mark_row_unwritten(KeyRef::new(vnode, bucket, key).row().into());
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk
+            .mark_row_unwritten(KeyRef::new(vnode, bucket, key).row().into());
         Ok(true)
     }
 
@@ -448,23 +449,8 @@ impl<W> Replica<W> {
         self.vnode(vnode)?.adopt(theirs);
         self.put_dots(vnode, &mut batch);
         if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
+            self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
         Ok(())
-    }
-
-    /// Records a loss of state. See `RollbackDetector::record_loss`.
-    pub(crate) fn record_loss(&mut self, before: u64) {
-        let mut batch = Batch::new();
-        self.rollback.record_loss(before, &mut batch);
-        // Sync, because the driver may stop reporting the loss at startup once this commit is on
-        // disk.
-        self.loss_at = Some(self.commit_unchecked(batch, DurabilityLevel::Synced));
-    }
-
-    /// Whether the state loss that the driver reported at startup is recorded on disk. True if
-    /// there was none.
-    pub(crate) fn is_loss_recorded(&self) -> bool {
-        self.loss_at.is_none_or(|seq| self.is_synced(seq))
     }
 }

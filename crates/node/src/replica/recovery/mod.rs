@@ -3,5 +3,4 @@
 pub(crate) mod corruption;
 pub(crate) mod healing;
 pub(crate) mod rebuild;
-pub(crate) mod rollback;
 pub(crate) mod stream;

@@ -134,14 +134,14 @@ impl<W> Replica<W> {
         id: VnodeId,
         found: &PagedDotSet,
     ) -> Result<(), StorageError> {
-        let (mut dots, corrupt) = VnodeDots::salvage(&*self.storage, id)?;
+        let (mut dots, corrupt) = VnodeDots::salvage(self.disk.storage(), id)?;
         let mut batch = Batch::new();
         for page in corrupt {
             page.delete(&mut batch);
         }
         dots.rebuild(found);
         dots.put_rows(&mut batch);
-        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.disk.commit_numbered(batch, DurabilityLevel::Written);
         self.vnode_state(id).dots = DotsLoadState::Loaded(Box::new(dots));
         Ok(())
     }

@@ -1,10 +1,8 @@
 //! The receiving side of bulk streaming: merges many records in one commit. `anti_entropy::stream`
 //! requests them.
 
-use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{KeyRecord, Rejection, VnodeId};
-use quorate_storage::Batch;
 
 use crate::replica::Replica;
 use crate::replica::rows::{KeyRef, meta, records};
@@ -20,19 +18,6 @@ impl<W> Replica<W> {
     /// Records that the vnode needs no stream, or has finished one.
     pub(crate) fn mark_stream_done(&mut self, id: VnodeId) {
         self.vnode_state(id).is_filled = true;
-    }
-
-    /// The storage key at which an interrupted stream to this vnode continues. `None` if there is
-    /// none, or if it cannot be read.
-    pub(crate) fn stream_position(&self, id: VnodeId) -> Option<Bytes> {
-        meta::stream_position(self.storage(), id).ok()?
-    }
-
-    /// Deletes the resume position of a finished stream.
-    pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Rejection> {
-        let mut batch = Batch::new();
-        meta::delete_stream_position(id, &mut batch);
-        self.commit(batch)
     }
 
     /// Merges whole records in ascending key order, and stores the resume position in the same
@@ -68,9 +53,10 @@ impl<W> Replica<W> {
         });
         if let Some(last) = records[..merged].last() {
             meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), &mut changes.batch);
-            let backlog_before = self.backlog_bytes();
+            let backlog_before = self.disk.backlog_bytes();
             self.commit_merged(id, changes, MergeSource::Replica);
-            self.add_to_stream_backlog(self.backlog_bytes() - backlog_before);
+            self.disk
+                .add_to_stream_backlog(self.disk.backlog_bytes() - backlog_before);
         }
         result
     }
@@ -82,7 +68,7 @@ impl<W> Replica<W> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else {
             return 0;
         };
-        if self.has_slow_reads() {
+        if self.disk.has_slow_reads() {
             return 0;
         }
         let row = |record: &KeyRecord| KeyRef::new(id, record.bucket, &record.key).row();

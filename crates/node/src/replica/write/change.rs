@@ -262,7 +262,7 @@ impl<W> Replica<W> {
                         }
                         if role == Role::Replica && quorate_crdt::adds_value(record, &change.record)
                         {
-                            self.check_space_for_bucket(key.bucket)?;
+                            self.disk.check_space_for_bucket(key.bucket)?;
                         }
                         Ok((change, last_dot))
                     });
@@ -342,7 +342,7 @@ impl<W> Replica<W> {
         };
         // Write no deletion marker for an absent key while the disk is full. A full disk still
         // accepts such markers, so clients could use them to fill its reserve.
-        let marks_absent = plan.has_several_regions && !self.is_full();
+        let marks_absent = plan.has_several_regions && !self.disk.is_full();
         let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
         let vnode = self.vnodes.get_mut(&write.vnode);
         let dots = vnode

@@ -7,15 +7,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, RecordDiff, Sibling, Union};
 use quorate_crdt::{is_missing_data, operation_ids};
-use quorate_protocol::{BucketId, MergeRequest, MissingDependencies, Rejection, VnodeId};
+use quorate_protocol::{
+    BucketId, KeyRecord, MergeRequest, MissingDependencies, Rejection, VnodeId,
+};
 use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
-use crate::replica::durability::{CommitBarrier, durability_level};
+use crate::replica::disk::commits::{CommitBarrier, durability_level};
 use crate::replica::record_cache::LoadedRecord;
-use crate::replica::rows::KeyRef;
 use crate::replica::rows::records::RecordIndexInfo;
+use crate::replica::rows::{KeyRef, decode};
 use crate::replica::session::live_dots;
 
 /// Where a record comes from.
@@ -66,14 +68,14 @@ pub(in crate::replica) struct MergeResult {
 
 impl<W> Replica<W> {
     /// Merges the changes that a coordinator has sent, in one commit. Pass the result to
-    /// [`Replica::wait_for`] before acknowledging the merge.
+    /// [`Disk::wait_for`] before acknowledging the merge.
     ///
     /// # Errors
     /// Returns a rejection. Some of the changes may have been stored, and the others will arrive
     /// through anti-entropy.
     pub(crate) fn merge(&mut self, merge: &MergeRequest) -> Result<CommitBarrier, Rejection> {
-        self.check_disk()?;
-        self.check_backlog()?;
+        self.disk.check_disk()?;
+        self.disk.check_backlog()?;
         let durable = merge.durable;
         self.merge_from(merge, MergeSource::Write { durable })
     }
@@ -118,7 +120,7 @@ impl<W> Replica<W> {
         merge: &MergeRequest,
         source: MergeSource,
     ) -> Result<CommitBarrier, Rejection> {
-        self.check_disk()?;
+        self.disk.check_disk()?;
         let incoming = decode_changes(merge)?;
         let dots = self.dots(merge.vnode);
         if dots.is_some_and(|d| incoming.iter().any(|record| d.has_uncreated_dot(record))) {
@@ -165,6 +167,39 @@ impl<W> Replica<W> {
         rejected.map_or(Ok(barrier), Err)
     }
 
+    /// Rejects a merge if there is no room for one of its decoded `incoming` changes.
+    fn check_space_for_all(
+        &mut self,
+        merge: &MergeRequest,
+        incoming: &[Record],
+    ) -> Result<(), Rejection> {
+        for (change, incoming) in merge.changes.iter().zip(incoming) {
+            let Err(rejection) = self.disk.check_space_for_bucket(change.bucket) else {
+                continue;
+            };
+            let local = self.load_cached(merge.vnode, change.bucket, &change.key)?;
+            let mut values = incoming.live().iter();
+            if values.any(|value| local.find(value.range.dot).is_none() && needs_space(value)) {
+                return Err(rejection);
+            }
+        }
+        Ok(())
+    }
+
+    /// The record that [`Replica::reconcile`] would return if the disk had room.
+    pub(crate) fn reconcile_dry_run(
+        &mut self,
+        vnode: VnodeId,
+        theirs: &KeyRecord,
+    ) -> Result<Record, Rejection> {
+        let key_ref = KeyRef::new(vnode, theirs.bucket, &theirs.key);
+        let incoming = decode(&theirs.record)?;
+        let mut unused_batch = MergeBatch::default();
+        let merged =
+            self.load_and_merge(key_ref, &incoming, MergeSource::DryRun, &mut unused_batch)?;
+        Ok(Arc::unwrap_or_clone(merged.record))
+    }
+
     /// Merges an incoming record into one that was just loaded, commits the result, and returns it.
     pub(in crate::replica) fn merge_and_commit(
         &mut self,
@@ -206,14 +241,14 @@ impl<W> Replica<W> {
             MergeSource::Write { durable: true } | MergeSource::Chosen
         ));
         if !changes.batch.is_empty() {
-            self.commit_numbered(changes.batch, level);
+            self.disk.commit_numbered(changes.batch, level);
             for row in changes.rows {
-                self.mark_row_unwritten(row);
+                self.disk.mark_row_unwritten(row);
             }
         } else if level == DurabilityLevel::Synced {
-            self.request_sync();
+            self.disk.request_sync();
         }
-        self.last_barrier(level)
+        self.disk.last_barrier(level)
     }
 
     /// Merges an incoming record into the stored one, and adds the result to `changes`.
@@ -337,7 +372,10 @@ impl<W> Replica<W> {
         {
             // Reject the whole record. Storing the tombstones without the value would leave neither
             // the old value nor the new one visible.
-            self.reserve_space(key_ref, record, source)?;
+            match source {
+                MergeSource::Write { .. } => self.disk.check_space_for_bucket(bucket)?,
+                _ => self.disk.reserve_exchange_space(key_ref, record)?,
+            }
         }
         let batch = &mut changes.batch;
         if changed {
@@ -369,7 +407,7 @@ impl<W> Replica<W> {
 }
 
 /// Whether a full disk rejects a new sibling. Like deletes, expiry times and removals are accepted.
-pub(super) fn needs_space(new: &Sibling) -> bool {
+fn needs_space(new: &Sibling) -> bool {
     !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
 }
 

@@ -7,7 +7,6 @@ mod confirmed;
 pub(crate) mod extensions;
 pub(crate) mod merge;
 mod overwrite;
-pub(crate) mod reserve;
 mod store;
 
 use std::sync::Arc;
@@ -19,8 +18,8 @@ use quorate_protocol::{BucketId, Condition, Rejection, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::replica::Replica;
+use crate::replica::disk::commits::CommitBarrier;
 use crate::replica::dots::generator::Role;
-use crate::replica::durability::CommitBarrier;
 use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
@@ -145,7 +144,7 @@ impl<W> Replica<W> {
         &mut self,
         write: &VnodeWrite,
     ) -> Result<(CommitBarrier, Vec<WriteResult>), LocalWriteError> {
-        self.check_backlog()?;
+        self.disk.check_backlog()?;
         let (records, key_changes) = self.load_and_compute_changes(write)?;
         let source = MergeSource::Write {
             durable: write.durable,

@@ -10,23 +10,21 @@
 //!   R12), and record repairs, because exchanges wait for them. They stop at [`reserve_floor`].
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, KeyRecord, MergeRequest, Rejection, VnodeId, reserve_floor};
+use quorate_protocol::{BucketId, Rejection, VnodeId, reserve_floor};
 
+use crate::cluster::buckets::is_internal_bucket;
 use crate::host_stats::LowDiskSpace;
-use crate::replica::Replica;
-use crate::replica::merkle::hashes::is_internal_bucket;
-use crate::replica::rows::{KeyRef, decode};
-use crate::replica::write::merge::{MergeBatch, MergeSource, needs_space};
+use crate::replica::disk::Disk;
+use crate::replica::rows::KeyRef;
 
 /// An estimate of the other rows that are written with a record, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
 /// Whether the disk is nearly full, and what may use its reserve.
 #[derive(Debug, Default)]
-pub(crate) struct DiskReserve {
+pub(super) struct DiskReserve {
     /// Set if the disk is nearly full. Between reports from the driver, the replica subtracts its
     /// own use of the reserve from the free bytes.
     full: Option<LowDiskSpace>,
@@ -34,7 +32,7 @@ pub(crate) struct DiskReserve {
     staying: Option<BTreeSet<VnodeId>>,
 }
 
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Records the latest free space report. `Some` means that the disk is nearly full.
     pub(crate) fn set_full(&mut self, full: Option<LowDiskSpace>) {
         self.reserve.full = full;
@@ -59,7 +57,7 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Like [`Replica::check_space`], for values of this bucket.
+    /// Like [`Disk::check_space`], for values of this bucket.
     pub(crate) fn check_space_for_bucket(&self, bucket: BucketId) -> Result<(), Rejection> {
         if is_internal_bucket(bucket) {
             self.check_backlog()
@@ -68,42 +66,20 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Rejects a merge if there is no room for one of its decoded `incoming` changes.
-    pub(super) fn check_space_for_all(
-        &mut self,
-        merge: &MergeRequest,
-        incoming: &[Record],
-    ) -> Result<(), Rejection> {
-        for (change, incoming) in merge.changes.iter().zip(incoming) {
-            let Err(rejection) = self.check_space_for_bucket(change.bucket) else {
-                continue;
-            };
-            let local = self.load_cached(merge.vnode, change.bucket, &change.key)?;
-            let mut values = incoming.live().iter();
-            if values.any(|value| local.find(value.range.dot).is_none() && needs_space(value)) {
-                return Err(rejection);
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that there is room for a merged record that has gained a value.
-    pub(super) fn reserve_space(
+    /// Checks that there is room for a record that has gained a value in an exchange.
+    pub(in crate::replica) fn reserve_exchange_space(
         &mut self,
         KeyRef { vnode, bucket, key }: KeyRef<'_>,
         record: &Record,
-        source: MergeSource,
     ) -> Result<(), Rejection> {
         let staying = self.reserve.staying.as_ref();
-        if matches!(source, MergeSource::Write { .. })
-            || staying.is_none_or(|vnodes| !vnodes.contains(&vnode))
-        {
+        if staying.is_none_or(|vnodes| !vnodes.contains(&vnode)) {
             return self.check_space_for_bucket(bucket);
         }
         self.reserve_repair_space(bucket, key, record)
     }
 
-    /// Like [`Replica::check_space_for_bucket`], but uses the reserve during a layout change.
+    /// Like [`Disk::check_space_for_bucket`], but uses the reserve during a layout change.
     pub(in crate::replica) fn reserve_repair_space(
         &mut self,
         bucket: BucketId,
@@ -124,19 +100,5 @@ impl<W> Replica<W> {
             return Ok(());
         }
         self.check_space_for_bucket(bucket)
-    }
-
-    /// The record that [`Replica::reconcile`] would return if the disk had room.
-    pub(crate) fn reconcile_dry_run(
-        &mut self,
-        vnode: VnodeId,
-        theirs: &KeyRecord,
-    ) -> Result<Record, Rejection> {
-        let key_ref = KeyRef::new(vnode, theirs.bucket, &theirs.key);
-        let incoming = decode(&theirs.record)?;
-        let mut unused_batch = MergeBatch::default();
-        let merged =
-            self.load_and_merge(key_ref, &incoming, MergeSource::DryRun, &mut unused_batch)?;
-        Ok(Arc::unwrap_or_clone(merged.record))
     }
 }

@@ -6,7 +6,7 @@
 //! acknowledged.
 //!
 //! *Invariant:* backpressure bounds the backlog of unwritten data. While it exceeds the limit,
-//! [`Replica::check_backlog`] rejects all writes from clients and other replicas, and background
+//! [`Disk::check_backlog`] rejects all writes from clients and other replicas, and background
 //! jobs and the expiry sweep pause. Other commits continue, because they are either small and rare
 //! (the bucket table) or already wait for the disk (tombstone garbage collection).
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use quorate_protocol::{BucketId, Rejection, ReplicaReply};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableWatermark};
 
-use crate::replica::Replica;
+use crate::replica::disk::Disk;
 use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -83,7 +83,7 @@ pub(super) struct CommitTracker<W> {
     replies_when_written: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
     /// Replies to send when everything up to a commit is synced.
     replies_when_synced: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
-    /// When the last group commit was requested. See [`Replica::reply_after_group_commit`].
+    /// When the last group commit was requested. See [`Disk::reply_after_group_commit`].
     last_group_commit: Time,
     /// When the next group commit is due, if a reply is waiting for one.
     next_group_commit: Option<Time>,
@@ -120,19 +120,19 @@ impl<W> CommitTracker<W> {
     }
 
     /// The commit that a reply about a row has to wait for, if there is one.
-    pub(super) fn last_unwritten_commit(&self, row: &[u8]) -> Option<CommitSeq> {
+    fn last_unwritten_commit(&self, row: &[u8]) -> Option<CommitSeq> {
         self.unwritten.get(row).copied()
     }
 
     /// The commit that reads in a bucket generation must wait for, if any.
-    pub(super) fn generation_barrier(&self, id: BucketId) -> Option<CommitSeq> {
+    fn generation_barrier(&self, id: BucketId) -> Option<CommitSeq> {
         let seq = self.new_generations.get(&id).copied();
         seq.filter(|seq| *seq > self.durable_up_to.written)
     }
 
-    /// Defers a reply until commit `seq` is written, when [`Replica::advance`] releases it. Returns
+    /// Defers a reply until commit `seq` is written, when [`Disk::advance`] releases it. Returns
     /// the reply immediately if `seq` is `None`.
-    pub(super) fn reply_when_written(
+    fn reply_when_written(
         &mut self,
         seq: Option<CommitSeq>,
         reply: ReplicaReply,
@@ -217,9 +217,9 @@ impl<W> CommitTracker<W> {
 }
 
 /// Methods that commit batches and request syncs.
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Commits data that belongs to no vnode.
-    pub(super) fn commit(&mut self, batch: Batch) -> Result<(), Rejection> {
+    pub(in crate::replica) fn commit(&mut self, batch: Batch) -> Result<(), Rejection> {
         self.check_disk()?;
         self.commit_unchecked(batch, DurabilityLevel::Written);
         Ok(())
@@ -227,21 +227,28 @@ impl<W> Replica<W> {
 
     /// Commits data that belongs to no vnode, and requests a sync. Returns the commit's sequence
     /// number.
-    pub(super) fn commit_synced(&mut self, batch: Batch) -> Result<CommitSeq, Rejection> {
+    pub(in crate::replica) fn commit_synced(
+        &mut self,
+        batch: Batch,
+    ) -> Result<CommitSeq, Rejection> {
         self.check_disk()?;
         Ok(self.commit_unchecked(batch, DurabilityLevel::Synced))
     }
 
     /// Commits a change to this replica's data, with a commit number for rollback detection (rule
     /// R2).
-    pub(super) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
+    pub(in crate::replica) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
         self.rollback.number_commit(&mut batch);
         let seq = self.commit_unchecked(batch, level);
         self.rollback.track_commit(seq);
     }
 
     /// Commits a batch without a commit number, even if the disk has failed.
-    pub(super) fn commit_unchecked(&mut self, batch: Batch, level: DurabilityLevel) -> CommitSeq {
+    pub(in crate::replica) fn commit_unchecked(
+        &mut self,
+        batch: Batch,
+        level: DurabilityLevel,
+    ) -> CommitSeq {
         let bytes = batch.size_bytes();
         let seq = self.storage.commit(batch, level);
         self.commits.last = seq;
@@ -253,7 +260,7 @@ impl<W> Replica<W> {
     }
 
     /// Requests a sync of everything that was committed so far. Pass the result to
-    /// [`Replica::wait_for`] to learn when it is done.
+    /// [`Disk::wait_for`] to learn when it is done.
     pub(crate) fn start_sync(&mut self) -> Result<CommitBarrier, Rejection> {
         self.check_disk()?;
         self.request_sync();
@@ -276,7 +283,7 @@ impl<W> Replica<W> {
     }
 
     /// Requests a sync if something is committed and not synced.
-    pub(super) fn request_sync(&mut self) {
+    pub(in crate::replica) fn request_sync(&mut self) {
         if !self.is_all_synced() {
             self.commit_unchecked(Batch::new(), DurabilityLevel::Synced);
         }
@@ -284,14 +291,14 @@ impl<W> Replica<W> {
 }
 
 /// Methods that track the disk's progress.
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Why the disk has failed, if it has.
     pub(crate) fn disk_failure(&self) -> Option<&str> {
         self.commits.disk_failure.as_deref()
     }
 
     /// Rejects if the disk has failed.
-    pub(super) fn check_disk(&self) -> Result<(), Rejection> {
+    pub(in crate::replica) fn check_disk(&self) -> Result<(), Rejection> {
         self.commits.check_disk()
     }
 
@@ -312,7 +319,7 @@ impl<W> Replica<W> {
     }
 
     /// Records that the last commit has stored this many bytes of a stream.
-    pub(super) fn add_to_stream_backlog(&mut self, bytes: usize) {
+    pub(in crate::replica) fn add_to_stream_backlog(&mut self, bytes: usize) {
         self.commits.stream_backlog.add(self.commits.last, bytes);
     }
 
@@ -351,19 +358,19 @@ impl<W> Replica<W> {
     }
 
     /// Whether everything committed so far is synced.
-    pub(super) fn is_all_synced(&self) -> bool {
+    pub(in crate::replica) fn is_all_synced(&self) -> bool {
         self.is_synced(self.commits.last)
     }
 
     /// Returns a barrier that is reached once all commits so far are durable at `level`.
-    pub(super) fn last_barrier(&self, level: DurabilityLevel) -> CommitBarrier {
+    pub(in crate::replica) fn last_barrier(&self, level: DurabilityLevel) -> CommitBarrier {
         let seq = self.commits.last;
         CommitBarrier { seq, level }
     }
 
     /// Records that the last commit has changed a row. Reads of the row wait until that commit is
     /// written.
-    pub(super) fn mark_row_unwritten(&mut self, row: Bytes) {
+    pub(in crate::replica) fn mark_row_unwritten(&mut self, row: Bytes) {
         let last = self.commits.last;
         self.commits.unwritten.insert(row.clone(), last);
         push(&mut self.commits.rows, last, row);
@@ -419,8 +426,8 @@ impl<W> Replica<W> {
 }
 
 /// Methods that defer replies until their commits are on disk.
-impl<W> Replica<W> {
-    /// Defers an acknowledgement until `barrier` is reached, when [`Replica::advance`] releases it.
+impl<W> Disk<W> {
+    /// Defers an acknowledgement until `barrier` is reached, when [`Disk::advance`] releases it.
     /// If it is already reached, returns `waiter` and whether the commit is synced.
     pub(crate) fn wait_for(&mut self, barrier: CommitBarrier, waiter: W) -> Option<(W, bool)> {
         let synced = self.is_synced(barrier.seq);
@@ -440,22 +447,24 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Defers a reply about one record until the record's last commit is written, when
-    /// [`Replica::advance`] releases it. Returns the reply immediately if that commit is already
-    /// written.
-    pub(crate) fn reply_when_record_written(
+    /// Defers a reply about some rows of a bucket until their last commits are written, when
+    /// [`Disk::advance`] releases it. Returns the reply immediately if they already are.
+    pub(in crate::replica) fn reply_when_rows_written(
         &mut self,
         bucket: BucketId,
-        row: &[u8],
+        rows: impl IntoIterator<Item = impl AsRef<[u8]>>,
         reply: ReplicaReply,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
-        let unwritten = self.commits.last_unwritten_commit(row);
+        let unwritten = rows
+            .into_iter()
+            .filter_map(|row| self.commits.last_unwritten_commit(row.as_ref()))
+            .max();
         let seq = unwritten.max(self.commits.generation_barrier(bucket));
         self.commits.reply_when_written(seq, reply, waiter)
     }
 
-    /// Like [`Replica::reply_when_record_written`], but waits for everything that was committed so
+    /// Like [`Disk::reply_when_rows_written`], but waits for everything that was committed so
     /// far. Use it for replies that may be based on any of it.
     pub(crate) fn reply_when_all_written(
         &mut self,
@@ -467,7 +476,7 @@ impl<W> Replica<W> {
         self.commits.reply_when_written(seq, reply, waiter)
     }
 
-    /// Like [`Replica::reply_when_all_written`], but waits until everything is synced.
+    /// Like [`Disk::reply_when_all_written`], but waits until everything is synced.
     pub(crate) fn reply_when_all_synced(
         &mut self,
         reply: ReplicaReply,
@@ -479,9 +488,9 @@ impl<W> Replica<W> {
         self.reply_after_next_sync(reply, waiter)
     }
 
-    /// Like [`Replica::reply_when_all_synced`], but waits only for `barrier`, whose sync must
+    /// Like [`Disk::reply_when_all_synced`], but waits only for `barrier`, whose sync must
     /// already have been requested.
-    pub(super) fn reply_when_synced(
+    pub(in crate::replica) fn reply_when_synced(
         &mut self,
         barrier: CommitBarrier,
         reply: ReplicaReply,
@@ -495,7 +504,7 @@ impl<W> Replica<W> {
         None
     }
 
-    /// Like [`Replica::reply_when_all_synced`], with group commit: all such replies together
+    /// Like [`Disk::reply_when_all_synced`], with group commit: all such replies together
     /// request at most one sync in each `period`. Any earlier sync releases them, too.
     pub(crate) fn reply_after_group_commit(
         &mut self,
@@ -509,7 +518,7 @@ impl<W> Replica<W> {
         self.reply_after_next_sync(reply, waiter)
     }
 
-    /// When to call [`Replica::request_group_commit`] next.
+    /// When to call [`Disk::request_group_commit`] next.
     pub(crate) fn group_commit_at(&self) -> Option<Time> {
         self.commits.next_group_commit
     }

@@ -1,18 +1,19 @@
-//! Persists node metadata for the other components: layouts, the bucket table, the lifecycle state
-//! and clock skew.
+//! Persists node metadata for the other components: layouts, the bucket table, the lifecycle state,
+//! clock skew and stream positions.
 //!
 //! Each update is one atomic commit, and returns without waiting for the disk. An update fails only
 //! after a disk failure.
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use quorate_protocol::{
-    BucketEntry, BucketId, LayoutHistoryEntry, LiveLayouts, Promise, Rejection,
+    BucketEntry, BucketId, LayoutHistoryEntry, LiveLayouts, Promise, Rejection, VnodeId,
 };
 use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, StorageError};
 
-use crate::replica::Replica;
+use crate::replica::disk::Disk;
 use crate::replica::rows::meta;
 
 pub(crate) use crate::replica::rows::meta::{DataDirOrigin, LifecycleRow};
@@ -33,7 +34,7 @@ pub(crate) struct LayoutHistoryUpdate {
 }
 
 /// Persistence of layouts.
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Stores new layouts with their keyspace purge markers, and requests a sync.
     pub(crate) fn store_layouts(
         &mut self,
@@ -110,7 +111,7 @@ impl<W> Replica<W> {
 }
 
 /// Persistence of the bucket table.
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Stores a bucket entry. With `dropped_before`, it also records a pending purge of all earlier
     /// generations.
     pub(crate) fn store_bucket(
@@ -133,7 +134,7 @@ impl<W> Replica<W> {
 }
 
 /// Persistence of the lifecycle state and of clock skew.
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Stores the lifecycle state, and requests a sync. After a disk failure, the returned commit
     /// never becomes durable.
     pub(crate) fn store_lifecycle(&mut self, row: &LifecycleRow) -> CommitSeq {
@@ -170,5 +171,21 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         meta::put_outvoted_by(majority, &mut batch);
         self.commit_synced(batch).map(drop)
+    }
+}
+
+/// Persistence of the resume positions of incoming streams.
+impl<W> Disk<W> {
+    /// The storage key at which an interrupted stream to this vnode continues. `None` if there is
+    /// none, or if it cannot be read.
+    pub(crate) fn stream_position(&self, id: VnodeId) -> Option<Bytes> {
+        meta::stream_position(self.storage(), id).ok()?
+    }
+
+    /// Deletes the resume position of a finished stream.
+    pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Rejection> {
+        let mut batch = Batch::new();
+        meta::delete_stream_position(id, &mut batch);
+        self.commit(batch)
     }
 }

@@ -1,38 +1,14 @@
 //! Prefetches rows, so that the event loop does not block on a slow disk. `rows::prefetch` computes
 //! which rows each kind of work needs.
 
-use quorate_storage::{PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row};
+use quorate_storage::{PrefetchTarget, PrefetchTicket, Priority};
 
-use crate::replica::Replica;
+use crate::replica::disk::Disk;
 
-impl<W> Replica<W> {
+impl<W> Disk<W> {
     /// Whether cache misses are currently slow enough that reads should be prefetched.
     pub(crate) fn has_slow_reads(&self) -> bool {
         self.storage.is_slow()
-    }
-
-    /// Returns the prefetch targets for a request's rows. A record in the record cache needs only
-    /// its head row.
-    pub(crate) fn request_targets(
-        &self,
-        rows: &[Row],
-        shortcut: Option<PrefetchSkipRule>,
-    ) -> Vec<PrefetchTarget> {
-        let is_cached = |row: &Row| self.record_cache.peek(&row.1).is_some();
-        if let Some(shortcut) = shortcut
-            && !rows.iter().any(is_cached)
-        {
-            return vec![PrefetchTarget::Either(shortcut, rows.to_vec())];
-        }
-        let mut targets = Vec::with_capacity(rows.len());
-        for row in rows {
-            targets.push(if is_cached(row) {
-                PrefetchTarget::Either(PrefetchSkipRule::if_present(row.clone()), Vec::new())
-            } else {
-                PrefetchTarget::Row(row.clone())
-            });
-        }
-        targets
     }
 
     /// Starts loading rows into the cache. Returns `None` if they are all cached already.
@@ -78,18 +54,18 @@ impl<K: PartialEq> Prefetch<K> {
     /// called only if the disk is slow.
     pub(crate) fn may_run<W>(
         &mut self,
-        replica: &Replica<W>,
+        disk: &Disk<W>,
         step: K,
         targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> bool {
-        self.may_run_with_priority(Priority::Background, replica, step, targets)
+        self.may_run_with_priority(Priority::Background, disk, step, targets)
     }
 
     /// Like [`Prefetch::may_run`], with an explicit priority.
     pub(crate) fn may_run_with_priority<W>(
         &mut self,
         priority: Priority,
-        replica: &Replica<W>,
+        disk: &Disk<W>,
         step: K,
         targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> bool {
@@ -101,11 +77,11 @@ impl<K: PartialEq> Prefetch<K> {
             .0
             .take()
             .is_some_and(|(prefetched, _)| prefetched == step)
-            || !replica.has_slow_reads()
+            || !disk.has_slow_reads()
         {
             return true;
         }
-        let ticket = replica.prefetch(targets(), priority);
+        let ticket = disk.prefetch(targets(), priority);
         self.0 = ticket.map(|ticket| (step, ticket));
         self.0.is_none()
     }

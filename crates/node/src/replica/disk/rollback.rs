@@ -25,10 +25,10 @@ use std::time::Duration;
 
 use quorate_protocol::{CommitReport, LifecycleState};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
+use quorate_storage::{Batch, CommitSeq, DurabilityLevel, Storage, StorageError};
 use rand::RngCore;
 
-use crate::replica::Replica;
+use crate::replica::disk::Disk;
 use crate::replica::rows::meta::{self, PeerCommitState};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -80,7 +80,7 @@ pub(crate) struct RollbackDetector {
 }
 
 impl RollbackDetector {
-    pub(crate) fn load(
+    pub(super) fn load(
         storage: &dyn Storage,
         rng: &mut impl RngCore,
     ) -> Result<RollbackDetector, StorageError> {
@@ -104,7 +104,7 @@ impl RollbackDetector {
     }
 
     /// Assigns the next commit number, and stores it in `batch`.
-    pub(crate) fn number_commit(&mut self, batch: &mut Batch) {
+    pub(super) fn number_commit(&mut self, batch: &mut Batch) {
         self.last += 1;
         meta::put_last_commit(self.last, batch);
         self.add_reports(batch);
@@ -118,13 +118,18 @@ impl RollbackDetector {
         }
     }
 
+    /// When to call [`Disk::store_commit_reports`].
+    pub(crate) fn store_reports_at(&self) -> Option<Time> {
+        self.store_at
+    }
+
     /// Notes the sequence number of the last commit, to learn when it is durable.
-    pub(crate) fn track_commit(&mut self, seq: CommitSeq) {
+    pub(super) fn track_commit(&mut self, seq: CommitSeq) {
         self.not_durable.push_back((seq, self.last));
     }
 
     /// Records that everything up to this commit is durable enough to be acknowledged.
-    pub(crate) fn advance(&mut self, written: CommitSeq) {
+    pub(super) fn advance(&mut self, written: CommitSeq) {
         while let Some((seq, number)) = self.not_durable.front()
             && *seq <= written
         {
@@ -199,7 +204,7 @@ impl RollbackDetector {
     }
 
     /// Records a loss of state. Commit numbers continue above `before`.
-    pub(crate) fn record_loss(&mut self, before: u64, batch: &mut Batch) {
+    pub(super) fn record_loss(&mut self, before: u64, batch: &mut Batch) {
         self.losses += 1;
         meta::put_losses(self.losses, batch);
         self.last = self.last.max(before);
@@ -258,60 +263,30 @@ impl RollbackDetector {
     }
 }
 
-impl<W> Replica<W> {
-    /// See [`RollbackDetector::commit_report`].
-    pub(crate) fn commit_report(&self) -> CommitReport {
-        self.rollback.commit_report()
+impl<W> Disk<W> {
+    /// The commit numbers of this node and its peers.
+    pub(crate) fn rollback(&self) -> &RollbackDetector {
+        &self.rollback
     }
 
-    /// See [`RollbackDetector::state`].
-    pub(crate) fn verified_state(&self) -> LifecycleState {
-        self.rollback.state()
+    /// The mutable version of [`Disk::rollback`].
+    pub(crate) fn rollback_mut(&mut self) -> &mut RollbackDetector {
+        &mut self.rollback
     }
 
-    /// See [`RollbackDetector::highest_known_commit`].
-    pub(crate) fn highest_known_commit(&self, node: NodeId) -> u64 {
-        self.rollback.highest_known_commit(node)
+    /// Records a loss of state. See `RollbackDetector::record_loss`.
+    pub(crate) fn record_loss(&mut self, before: u64) {
+        let mut batch = Batch::new();
+        self.rollback.record_loss(before, &mut batch);
+        // Sync, because the driver may stop reporting the loss at startup once this commit is on
+        // disk.
+        self.loss_at = Some(self.commit_unchecked(batch, DurabilityLevel::Synced));
     }
 
-    /// See [`RollbackDetector::peer_run_id`].
-    pub(crate) fn peer_run_id(&self, node: NodeId) -> u128 {
-        self.rollback.peer_run_id(node)
-    }
-
-    /// How often this node has lost state.
-    pub(crate) fn losses(&self) -> u64 {
-        self.rollback.losses()
-    }
-
-    /// See [`RollbackDetector::record_peer_report`].
-    pub(crate) fn record_peer_report(
-        &mut self,
-        now: Time,
-        node: NodeId,
-        report: &CommitReport,
-    ) -> u64 {
-        self.rollback.record_peer_report(now, node, report)
-    }
-
-    /// See [`RollbackDetector::check_for_loss`].
-    pub(crate) fn check_for_loss(&mut self, peer: NodeId, before: u64) -> bool {
-        self.rollback.check_for_loss(peer, before)
-    }
-
-    /// See [`RollbackDetector::set_verifiers`].
-    pub(crate) fn set_verifiers(&mut self, verifiers: VerifierSet) {
-        self.rollback.set_verifiers(verifiers);
-    }
-
-    /// See [`RollbackDetector::verify_after_timeout`].
-    pub(crate) fn verify_after_timeout(&mut self, reachable: &BTreeSet<NodeId>) {
-        self.rollback.verify_after_timeout(reachable);
-    }
-
-    /// When to call [`Replica::store_commit_reports`].
-    pub(crate) fn store_commit_reports_at(&self) -> Option<Time> {
-        self.rollback.store_at
+    /// Whether the state loss that the driver reported at startup is recorded on disk. True if
+    /// there was none.
+    pub(crate) fn is_loss_recorded(&self) -> bool {
+        self.loss_at.is_none_or(|seq| self.is_synced(seq))
     }
 
     /// Commits the peer reports that have not been piggybacked on another commit.
@@ -328,7 +303,6 @@ impl<W> Replica<W> {
 #[cfg(test)]
 mod tests {
     use quorate_storage::memory::MemoryDisk;
-    use quorate_storage::{CommitSeq, DurabilityLevel};
     use rand::SeedableRng;
     use rand_chacha::ChaCha12Rng;
 
