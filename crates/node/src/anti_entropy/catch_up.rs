@@ -102,7 +102,7 @@ impl AntiEntropy {
         let mut chosen = Vec::new();
         let mut incomplete = Vec::new();
         for vnode in cx.own_vnodes() {
-            if !cx.replica.is_complete(vnode) {
+            if !cx.replica.vnodes.is_complete(vnode) {
                 incomplete.push(vnode);
             } else if cx.reachable_region_replicas(vnode).next() == Some(cx.config.me) {
                 chosen.push(vnode);

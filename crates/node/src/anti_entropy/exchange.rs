@@ -219,7 +219,7 @@ impl Exchange {
         let last = self.ranges.iter().rev().take(BATCH_RANGES_MAX);
         let taken = last.take_while(|range| {
             let has_capacity = leaves <= leaves_max;
-            leaves += cx.replica.leaves_to_read(self.vnode, **range);
+            leaves += cx.replica.vnodes.leaves_to_read(self.vnode, **range);
             has_capacity
         });
         let split_index = self.ranges.len() - taken.count();
@@ -297,7 +297,7 @@ impl AntiEntropy {
                     if exchange.adopts
                         && let Some(seen) = &exchange.seen
                     {
-                        cx.replica.set_peer_seen(vnode, Some(seen.clone()));
+                        cx.replica.vnodes.set_peer_seen(vnode, Some(seen.clone()));
                     }
                     if local != remote {
                         exchange.ranges.push(Range::ALL);
@@ -306,7 +306,7 @@ impl AntiEntropy {
                         exchange.try_stream(cx);
                     }
                     if exchange.stream.is_none() {
-                        cx.replica.mark_stream_done(vnode);
+                        cx.replica.vnodes.mark_stream_done(vnode);
                     }
                     true
                 }
@@ -585,7 +585,7 @@ impl AntiEntropy {
     /// Completes the exchange once all differences have been merged.
     pub(crate) fn complete_exchange(&mut self, cx: &mut NodeContext, exchange: Exchange) {
         let Exchange { vnode, peer, .. } = exchange;
-        cx.replica.set_peer_seen(vnode, None);
+        cx.replica.vnodes.set_peer_seen(vnode, None);
         if exchange.must_repeat {
             let cause = Cause::expected("records are unreadable or await a missing-value check");
             return self.interrupt_exchange(cx, &exchange, cause);
@@ -613,7 +613,8 @@ impl AntiEntropy {
         }
         cx.record_recovery_exchange(vnode, peer);
         // Clear the stream cursor, or a later stream would start in the middle.
-        if cx.replica.is_complete(vnode) && cx.replica.disk.stream_position(vnode).is_some() {
+        if cx.replica.vnodes.is_complete(vnode) && cx.replica.disk.stream_position(vnode).is_some()
+        {
             let _ = cx.replica.disk.end_stream(vnode);
         }
         if exchange.learned {
@@ -649,7 +650,7 @@ impl AntiEntropy {
         let now = cx.now;
         let Exchange { vnode, peer, .. } = *exchange;
         cx.forget_requests(&RequestPurpose::Exchange(vnode));
-        cx.replica.set_peer_seen(vnode, None);
+        cx.replica.vnodes.set_peer_seen(vnode, None);
         cx.emit(Event::ExchangeInterrupted);
         log_failure!(
             cx,

@@ -319,12 +319,12 @@ impl AntiEntropy {
     fn peers_to_exchange(&mut self, cx: &mut NodeContext, vnode: VnodeId) -> BTreeSet<NodeId> {
         let mut peers: BTreeSet<NodeId> = cx.primaries(vnode).into_iter().collect();
         peers.remove(&cx.config.me);
-        if cx.replica.is_complete(vnode) {
+        if cx.replica.vnodes.is_complete(vnode) {
             let partners = cx.exchange_partners(vnode);
             let missing = cx.missing_sources(vnode);
             peers.retain(|peer| {
-                let is_partner =
-                    partners.contains(peer) || cx.replica.needs_residual_comparison(vnode, *peer);
+                let is_partner = partners.contains(peer)
+                    || cx.replica.vnodes.needs_residual_comparison(vnode, *peer);
                 missing.contains(peer)
                     || self.final_syncs.contains(&(vnode, *peer))
                     || is_partner && !cx.is_new_on(vnode, *peer)
@@ -495,11 +495,12 @@ impl AntiEntropy {
         let vnode = exchange.vnode;
         let peer = exchange.peer;
         // A final sync only sends data, so this node need not adopt any dots.
-        exchange.adopts = !cx.replica.is_complete(vnode) && !exchange.is_final_sync;
-        let needs_seen = exchange.adopts || cx.replica.needs_residual_comparison(vnode, peer);
+        exchange.adopts = !cx.replica.vnodes.is_complete(vnode) && !exchange.is_final_sync;
+        let needs_seen =
+            exchange.adopts || cx.replica.vnodes.needs_residual_comparison(vnode, peer);
         let is_linearizable = cx.is_linearizable(vnode);
         if !needs_seen && !is_linearizable && differs {
-            cx.replica.mark_stream_done(vnode);
+            cx.replica.vnodes.mark_stream_done(vnode);
             exchange.ranges.push(Range::ALL);
             return self.take_next_step(cx, exchange);
         }

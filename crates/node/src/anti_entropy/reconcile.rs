@@ -122,7 +122,7 @@ impl AntiEntropy {
         units: usize,
     ) -> Result<(), Cause> {
         let vnode = exchange.vnode;
-        let is_complete = cx.replica.is_complete(vnode);
+        let is_complete = cx.replica.vnodes.is_complete(vnode);
         let mut units = units.max(1);
         // A full backlog pauses the job, whereas a rejected merge would interrupt the exchange.
         while units > 0

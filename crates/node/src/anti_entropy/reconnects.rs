@@ -43,7 +43,9 @@ impl ReconnectedPairs {
         }
         cx.vnodes_in_use()
             .into_iter()
-            .filter(|vnode| cx.replica.is_complete(*vnode) && self.is_catching_up(cx, *vnode))
+            .filter(|vnode| {
+                cx.replica.vnodes.is_complete(*vnode) && self.is_catching_up(cx, *vnode)
+            })
             .count()
     }
 

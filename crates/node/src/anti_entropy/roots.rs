@@ -3,7 +3,7 @@
 //!
 //! Normally only vnodes whose roots differ are exchanged. A vnode that is recovering, bootstrapping
 //! or being handed over, or that has residual tombstones
-//! (`replica::deletion::residual_tombstones`), is always exchanged, because it needs more than the
+//! (`replica::vnodes::residual`), is always exchanged, because it needs more than the
 //! divergent values.
 
 use std::collections::BTreeSet;
@@ -123,8 +123,8 @@ impl AntiEntropy {
                 .take(ROOTS_MAX)
                 .collect();
             vnodes.retain(|vnode| {
-                let needs_exchange = !cx.replica.is_complete(*vnode)
-                    || cx.replica.needs_residual_comparison(*vnode, node)
+                let needs_exchange = !cx.replica.vnodes.is_complete(*vnode)
+                    || cx.replica.vnodes.needs_residual_comparison(*vnode, node)
                     || cx.missing_sources(*vnode).contains(&node)
                     || self.final_syncs.contains(&(*vnode, node));
                 if needs_exchange {

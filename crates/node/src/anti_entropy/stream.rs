@@ -58,7 +58,10 @@ pub(crate) struct StreamingStats {
 
 /// Returns the local key count of a vnode, or 0 if it is unknown.
 fn local_key_count(cx: &NodeContext, vnode: VnodeId) -> u64 {
-    cx.replica.hashes(vnode).map_or(0, |sums| sums.tree.count())
+    cx.replica
+        .vnodes
+        .hashes(vnode)
+        .map_or(0, |sums| sums.tree.count())
 }
 
 impl Exchange {
@@ -73,7 +76,7 @@ impl Exchange {
             return;
         }
         self.has_tried_stream = true;
-        cx.replica.set_peer_seen(self.vnode, None);
+        cx.replica.vnodes.set_peer_seen(self.vnode, None);
         let position = cx.replica.disk.stream_position(self.vnode);
         // A new stream requires a sender with more than twice the local key count. A resumed stream
         // requires only more keys, because it may have transferred over half of them.
@@ -116,7 +119,7 @@ impl AntiEntropy {
 
     /// Whether a local vnode is receiving a stream, or is about to request one.
     fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
-        cx.replica.needs_stream(vnode) || self.is_streaming(vnode)
+        cx.replica.vnodes.needs_stream(vnode) || self.is_streaming(vnode)
     }
 
     /// Whether a peer has agreed to stream to this vnode.
@@ -217,7 +220,7 @@ impl AntiEntropy {
 
     /// Discards the exchange's progress, and compares the roots again.
     fn restart_after_stream(&mut self, cx: &mut NodeContext, old: Exchange) {
-        cx.replica.mark_stream_done(old.vnode);
+        cx.replica.vnodes.mark_stream_done(old.vnode);
         let mut exchange = Exchange::new(old.vnode, old.peer, cx.now);
         exchange.has_tried_stream = true;
         exchange.demanded = old.demanded;

@@ -47,7 +47,7 @@ impl NodeContext {
         let remembers_votes = self
             .amnesia_up_to()
             .is_some_and(|version| version <= current);
-        if self.replica.is_complete(vnode) {
+        if self.replica.vnodes.is_complete(vnode) {
             VnodeState::Complete
         } else if remembers_votes && self.is_new_on(vnode, self.config.me) {
             VnodeState::Bootstrapping
@@ -58,7 +58,7 @@ impl NodeContext {
 
     /// Marks each incomplete vnode as complete if it has had enough exchanges, or needs none.
     pub(crate) fn complete_recovered_vnodes(&mut self) {
-        for vnode in self.replica.incomplete_vnodes() {
+        for vnode in self.replica.vnodes.incomplete_vnodes() {
             self.complete_if_caught_up(vnode);
         }
     }
@@ -71,7 +71,7 @@ impl NodeContext {
     }
 
     fn complete_if_caught_up(&mut self, vnode: VnodeId) {
-        let is_incomplete = self.is_replica(vnode) && self.replica.is_incomplete(vnode);
+        let is_incomplete = self.is_replica(vnode) && self.replica.vnodes.is_incomplete(vnode);
         if is_incomplete && self.may(Permission::FinishRecovery) && self.has_enough_exchanges(vnode)
         {
             let is_new = self.is_new_on(vnode, self.config.me);
@@ -166,7 +166,7 @@ impl NodeContext {
 
     /// Whether a local vnode is newly assigned and does not have all its data yet.
     pub(crate) fn is_bootstrapping(&self, vnode: VnodeId) -> bool {
-        !self.replica.is_complete(vnode) && self.is_new_on(vnode, self.config.me)
+        !self.replica.vnodes.is_complete(vnode) && self.is_new_on(vnode, self.config.me)
     }
 
     /// Whether `vnode` is newly assigned to `node`, which has not yet reported the end of its
@@ -215,7 +215,7 @@ impl NodeContext {
         self.update_retained_vnodes();
         let me = self.config.me;
         let mut new = self.own_vnodes();
-        new.retain(|v| !self.replica.is_incomplete(*v) && self.is_new_on(*v, me));
+        new.retain(|v| !self.replica.vnodes.is_incomplete(*v) && self.is_new_on(*v, me));
         self.replica.mark_incomplete(&new);
         self.complete_recovered_vnodes();
     }

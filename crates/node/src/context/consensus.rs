@@ -50,7 +50,9 @@ impl NodeContext {
             let version = self.layouts.version();
             return Err(Rejection::LayoutMismatch { version });
         }
-        self.replica.check(Permission::ProposeInVnode, vnode)?;
+        self.replica
+            .vnodes
+            .check(Permission::ProposeInVnode, vnode)?;
         if self.clock_state() == ClockState::Unknown {
             return Err(Rejection::Recovering(
                 "clock not yet initialized".to_owned(),
@@ -193,6 +195,7 @@ impl NodeContext {
     fn vote_for_peer(&mut self, request: &ConsensusRequest) -> Result<Vote, Rejection> {
         let state = self.vnode_state(request.vnode);
         self.replica
+            .vnodes
             .member_state()
             .check_for(Permission::VoteInVnode, state)?;
         if let Phase::Accept { buckets, .. } = &request.phase

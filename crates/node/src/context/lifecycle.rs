@@ -91,17 +91,17 @@ impl NodeContext {
     // ---- The current state ----
 
     pub(crate) fn state(&self) -> LifecycleState {
-        self.replica.member_state().state
+        self.replica.vnodes.member_state().state
     }
 
     /// Whether this node has a node-wide permission.
     pub(crate) fn may(&self, permission: Permission) -> bool {
-        self.replica.member_state().allows(permission)
+        self.replica.vnodes.member_state().allows(permission)
     }
 
     /// Like [`NodeContext::may`], but returns the reason for a denial.
     pub(crate) fn check(&self, permission: Permission) -> Result<(), Rejection> {
-        self.replica.member_state().check(permission)
+        self.replica.vnodes.member_state().check(permission)
     }
 
     /// Whether this node has learned the layouts and the bucket table since it last lost state.
@@ -160,7 +160,9 @@ impl NodeContext {
             LifecycleState::Waiting
         };
         let role = self.role();
-        self.replica.set_member_state(MemberState { state, role });
+        self.replica
+            .vnodes
+            .set_member_state(MemberState { state, role });
     }
 
     /// Whether the latest transition is on disk.

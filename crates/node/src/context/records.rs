@@ -201,7 +201,7 @@ impl NodeContext {
     pub(crate) fn keys_held(&self) -> Option<u64> {
         self.own_vnodes()
             .into_iter()
-            .map(|vnode| Some(self.replica.hashes(vnode)?.keys()))
+            .map(|vnode| Some(self.replica.vnodes.hashes(vnode)?.keys()))
             .sum()
     }
 
@@ -212,7 +212,7 @@ impl NodeContext {
         }
         let units = self.config.limits.slice_units;
         let mut vnodes = self.own_vnodes();
-        vnodes.retain(|vnode| self.replica.needs_hash_load(*vnode, units));
+        vnodes.retain(|vnode| self.replica.vnodes.needs_hash_load(*vnode, units));
         if !vnodes.is_empty() {
             let _ = self.add_job(None, Time(u64::MAX), Job::LoadHashes(vnodes));
         }
@@ -223,7 +223,7 @@ impl NodeContext {
     pub(crate) fn load_hashes_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
         let replica = &mut self.replica;
         while vnodes
-            .pop_if(|v| !replica.needs_hash_load(*v, units))
+            .pop_if(|v| !replica.vnodes.needs_hash_load(*v, units))
             .is_some()
         {}
         vnodes.pop_if(|vnode| !matches!(replica.load_hashes(*vnode, units), Ok(true)));
@@ -234,7 +234,7 @@ impl NodeContext {
     /// of its batches deletes nothing.
     pub(crate) fn begin_residual_tombstone_trim(&mut self) {
         let is_trimming = self.jobs.contains(|job| matches!(job, Job::TrimResidual));
-        if !is_trimming && self.replica.has_residual_tombstones() {
+        if !is_trimming && self.replica.vnodes.has_residual_tombstones() {
             let _ = self.add_job(None, Time(u64::MAX), Job::TrimResidual);
         }
     }
@@ -249,10 +249,10 @@ impl NodeContext {
 
     /// Starts jobs that rebuild the dot clocks that were found to be corrupt.
     pub(crate) fn rebuild_clocks(&mut self) {
-        for vnode in self.replica.clocks_to_rebuild() {
+        for vnode in self.replica.vnodes.clocks_to_rebuild() {
             let job = Job::Rebuild(RebuildJob::new(vnode));
             if self.is_replica(vnode) && self.add_job(None, Time(u64::MAX), job).is_ok() {
-                self.replica.begin_rebuild(vnode);
+                self.replica.vnodes.begin_rebuild(vnode);
                 log_warn!(
                     self,
                     "corrupt vector clock; rebuilding it from the records",

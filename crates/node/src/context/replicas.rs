@@ -37,7 +37,7 @@ impl NodeContext {
         if !self.is_replica(vnode) {
             return false;
         }
-        if !self.replica.is_complete(vnode) {
+        if !self.replica.vnodes.is_complete(vnode) {
             return true;
         }
         let me = self.config.me;
@@ -81,7 +81,7 @@ impl NodeContext {
 
     /// Whether this node has a replica of the vnode that counts for read quorums.
     pub(crate) fn has_readable_replica(&self, vnode: VnodeId) -> bool {
-        self.is_replica(vnode) && self.replica.may(Permission::ServeQuorumReads, vnode)
+        self.is_replica(vnode) && self.replica.vnodes.may(Permission::ServeQuorumReads, vnode)
     }
 
     /// Whether the local replica of a key may lack writes coordinated by another replica in its

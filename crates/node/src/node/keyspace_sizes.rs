@@ -60,7 +60,7 @@ impl KeyspaceKeyCount {
         let mut vnodes = Vec::new();
         for vnode in placement.own_vnodes() {
             total += 1;
-            if let Some(hashes) = cx.replica.hashes(vnode) {
+            if let Some(hashes) = cx.replica.vnodes.hashes(vnode) {
                 loaded += 1;
                 count += hashes.tree.count();
                 if !hashes.tree.is_empty() {
@@ -129,7 +129,10 @@ impl KeyspaceSizeEstimator {
 /// Sums up the records that the latest scrubs of these vnodes found.
 fn scrubbed_records(cx: &NodeContext, vnodes: &[VnodeId]) -> RecordSample {
     let mut found = RecordSample::default();
-    for size in vnodes.iter().filter_map(|id| cx.replica.scrubbed_size(*id)) {
+    for size in vnodes
+        .iter()
+        .filter_map(|id| cx.replica.vnodes.scrubbed_size(*id))
+    {
         found.count += size.records;
         found.bytes += size.bytes;
     }
@@ -170,7 +173,7 @@ fn own_partitions(
 }
 
 fn is_recovering(cx: &NodeContext, vnode: VnodeId) -> bool {
-    !cx.replica.is_complete(vnode) && !cx.is_bootstrapping(vnode)
+    !cx.replica.vnodes.is_complete(vnode) && !cx.is_bootstrapping(vnode)
 }
 
 /// Whether a linearizable vnode may have forgotten votes (rule L12).

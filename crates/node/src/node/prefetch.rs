@@ -147,7 +147,7 @@ impl Node {
             MaintenanceRequest::DotStatuses(request) => prefetch::prefetch_targets(
                 replica.rows_for_keys(request.vnode, [(request.bucket, &request.key[..])]),
             ),
-            MaintenanceRequest::Tombstones(request) => replica.tombstone_prefetch_targets(
+            MaintenanceRequest::Tombstones(request) => replica.vnodes.tombstone_prefetch_targets(
                 request.vnode,
                 request.from.as_deref(),
                 TOMBSTONES_PER_PAGE,
@@ -183,6 +183,7 @@ impl Node {
                 .into_iter()
                 .collect(),
             Job::Root(message) => replica
+                .vnodes
                 .root_prefetch_targets(message.vnode, units)
                 .into_iter()
                 .collect(),
@@ -201,12 +202,12 @@ impl Node {
             Job::LoadHashes(vnodes) => {
                 let next = vnodes
                     .iter()
-                    .rfind(|vnode| replica.needs_hash_load(**vnode, units));
-                next.map(|vnode| replica.hash_prefetch_targets(*vnode, units))
+                    .rfind(|vnode| replica.vnodes.needs_hash_load(**vnode, units));
+                next.map(|vnode| replica.vnodes.hash_prefetch_targets(*vnode, units))
                     .into_iter()
                     .collect()
             }
-            Job::TrimResidual => vec![replica.trim_prefetch_targets()],
+            Job::TrimResidual => vec![replica.vnodes.trim_prefetch_targets()],
             Job::CountTombstones(count) => count.prefetch_targets().into_iter().collect(),
             Job::Rebuild(rebuild) => vec![rebuild.prefetch_targets(units)],
             Job::Cleanup(cleanup) => cleanup.prefetch_targets(units),

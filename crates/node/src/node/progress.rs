@@ -64,7 +64,9 @@ impl Node {
         self.progress
             .record_remaining(cx.now, MaintenanceTask::Copy, Some(copied), to_copy);
         let own = cx.own_vnodes();
-        let unloaded = own.iter().filter(|v| cx.replica.hashes(**v).is_none());
+        let unloaded = own
+            .iter()
+            .filter(|v| cx.replica.vnodes.hashes(**v).is_none());
         for (work, left) in [
             (MaintenanceTask::LoadTrees, unloaded.count() as u64),
             (MaintenanceTask::Purge, cx.jobs.partitions_to_purge() as u64),

@@ -184,7 +184,7 @@ impl Node {
     pub(crate) fn rebuild_slice(&mut self, job: &mut RebuildJob, units: usize) -> bool {
         let vnode = job.vnode;
         if !self.cx.is_replica(vnode) {
-            self.cx.replica.cancel_rebuild(vnode);
+            self.cx.replica.vnodes.cancel_rebuild(vnode);
             return false;
         }
         match job.scan_next_slice(&self.cx.replica, units) {

@@ -300,14 +300,14 @@ impl Node {
 
     pub(super) fn count_incomplete(&self, predicate: impl Fn(VnodeId) -> bool) -> usize {
         let mut own = self.cx.vnodes_in_use();
-        own.retain(|vnode| !self.cx.replica.is_complete(*vnode) && predicate(*vnode));
+        own.retain(|vnode| !self.cx.replica.vnodes.is_complete(*vnode) && predicate(*vnode));
         own.len()
     }
 
     /// This node's largest partition, as measured by the scrubs since startup.
     #[must_use]
     pub fn largest_partition(&self) -> Option<LargestPartitionStats> {
-        let (largest, average_bytes) = self.cx.replica.largest_partition()?;
+        let (largest, average_bytes) = self.cx.replica.vnodes.largest_partition()?;
         let group = largest.largest_group().and_then(|group| {
             Some(LargestGroupStats {
                 bucket: self.cx.buckets.bucket_name(group.bucket)?.to_owned(),

@@ -25,13 +25,13 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
-use crate::replica::merkle::hashes::LeafChange;
-use crate::replica::merkle::sizes::PartitionSize;
 use crate::replica::rows::disk_order::RecordPage;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, prefetch};
 use crate::replica::units::{SEEK_UNITS, decoded_cost, value_bytes};
+use crate::replica::vnodes::hashes::LeafChange;
+use crate::replica::vnodes::sizes::PartitionSize;
 use crate::replica::{CorruptionKind, OwnedKey};
 use crate::time::Time;
 
@@ -149,7 +149,7 @@ impl Scrubber {
         };
         self.last = Some(vnode);
         self.round_left = self.round_left.checked_sub(1).unwrap_or(vnodes.len() - 1);
-        cx.replica.begin_scrub(vnode);
+        cx.replica.vnodes.begin_scrub(vnode);
         self.in_progress = Some(ScrubPass {
             vnode,
             step: ScrubPhase::Records,
@@ -171,10 +171,10 @@ impl Scrubber {
         Some(match step {
             ScrubPhase::Records => prefetch::page(
                 vnode,
-                cx.replica.scrub_position(vnode)?,
+                cx.replica.vnodes.scrub_position(vnode)?,
                 units / RECORD_FACTOR,
             ),
-            ScrubPhase::Leaves => cx.replica.hash_prefetch_targets(vnode, units),
+            ScrubPhase::Leaves => cx.replica.vnodes.hash_prefetch_targets(vnode, units),
             ScrubPhase::Lookups { ranges, from } => {
                 let bounds = leaves::range_bounds(vnode, *ranges.last()?);
                 leaves::targets_with_records(bounds.resumed_at(from.as_deref()), units)
@@ -196,12 +196,12 @@ impl Scrubber {
         let vnode = pass.vnode;
         // Check that the scrub is still running. The vnode may have left this node since the last
         // slice, even if it has returned.
-        if !cx.replica.is_scrubbing(vnode) {
+        if !cx.replica.vnodes.is_scrubbing(vnode) {
             return;
         }
         // A corrupt dot clock must be rebuilt first.
         if !cx.is_replica(vnode) || cx.replica.load_vnode(vnode).is_err() {
-            return cx.replica.cancel_scrub(vnode);
+            return cx.replica.vnodes.cancel_scrub(vnode);
         }
         let result = match &pass.step {
             // Wait while a bucket is being purged. Its leaves remain until the purge ends, so the
@@ -216,7 +216,7 @@ impl Scrubber {
             ScrubStepResult::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
             ScrubStepResult::Blocked => cx.now.after(RETRY_AFTER),
             ScrubStepResult::Finished => {
-                cx.replica.finish_scrub(vnode, &pass.size);
+                cx.replica.vnodes.finish_scrub(vnode, &pass.size);
                 return cx.emit(Event::VnodeScrubbed);
             }
         };
@@ -232,7 +232,7 @@ impl ScrubPass {
         mut visit: impl FnMut(&mut NodeContext, &OwnedKey, &Record),
     ) -> ScrubStepResult {
         let vnode = self.vnode;
-        let from = cx.replica.scrub_position(vnode).unwrap_or_default();
+        let from = cx.replica.vnodes.scrub_position(vnode).unwrap_or_default();
         let Some(page) = next_page(cx, vnode, from) else {
             return ScrubStepResult::Blocked;
         };
@@ -269,7 +269,9 @@ impl ScrubPass {
         if page.next.is_none() {
             self.step = ScrubPhase::Leaves;
         }
-        cx.replica.add_scrubbed_leaves(vnode, &leaves, page.next);
+        cx.replica
+            .vnodes
+            .add_scrubbed_leaves(vnode, &leaves, page.next);
         ScrubStepResult::Read(page.bytes)
     }
 
@@ -281,7 +283,7 @@ impl ScrubPass {
             Err(error) if error.is_transient() => return ScrubStepResult::Blocked,
             Err(_) => self.has_gap = true,
         }
-        let ranges = match cx.replica.scrub_differences(self.vnode) {
+        let ranges = match cx.replica.vnodes.scrub_differences(self.vnode) {
             Some(ranges) if !self.has_gap => {
                 self.differing.clone_from(&ranges);
                 ranges

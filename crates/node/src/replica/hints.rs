@@ -17,11 +17,9 @@ use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::disk::commits::{CommitBarrier, durability_level};
-use crate::replica::dots::VnodeDots;
-use crate::replica::dots::generator::Role;
 use crate::replica::rows::hints::{self, Hint, HintKey, HintPage, HintUsage};
-use crate::replica::rows::{KeyRef, decode, unreadable};
-use crate::replica::vnode::DotsLoadState;
+use crate::replica::rows::{KeyRef, decode};
+use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::LocalWriteError;
 use crate::replica::write::merge::decode_changes;
 use crate::replica::write::{VnodeWrite, WriteResult};
@@ -97,11 +95,8 @@ impl<W> Replica<W> {
         self.disk.check_backlog()?;
         let mut records =
             write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all_targets))?;
-        if self.dots(write.vnode).is_none() {
-            let dots =
-                VnodeDots::load(self.disk.storage(), write.vnode).map_err(|e| unreadable(&e))?;
-            self.vnode_state(write.vnode).dots = DotsLoadState::Loaded(Box::new(dots));
-        }
+        self.vnodes
+            .load_for_fallback(self.disk.storage(), write.vnode)?;
         let key_changes = self.compute_changes(write, &mut records, Role::Fallback)?;
         let mut batch = Batch::new();
         let mut rows = Vec::new();
@@ -122,7 +117,7 @@ impl<W> Replica<W> {
             return Err(rejection.into());
         }
         if stored_count == 0
-            && let Some(dots) = self.dots_mut(write.vnode)
+            && let Some(dots) = self.vnodes.dots_mut(write.vnode)
         {
             // All primaries have become reachable again, so only they store the write, and the
             // local hints do not contain it.
@@ -222,7 +217,7 @@ impl<W> Replica<W> {
         let Some(HintKey { target, vnode, .. }) = HintKey::parse(row) else {
             return;
         };
-        if let Some(dots) = self.dots_mut(vnode) {
+        if let Some(dots) = self.vnodes.dots_mut(vnode) {
             dots.mark_hinted_totals_stale();
         }
         let usage = self.hints.entry(target).or_default();

@@ -12,7 +12,6 @@
 pub(crate) mod acceptor;
 pub(crate) mod deletion;
 pub(crate) mod disk;
-pub(crate) mod dots;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod head;
@@ -27,7 +26,7 @@ pub(crate) mod recovery;
 pub(crate) mod rows;
 pub(crate) mod session;
 pub(crate) mod units;
-mod vnode;
+pub(crate) mod vnodes;
 pub(crate) mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,25 +35,24 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, Storage, StorageError};
+use quorate_storage::{Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
-use crate::permissions::MemberState;
 use crate::replica::acceptor::Acceptor;
 use crate::replica::deletion::expired_data::GracePeriodEstimate;
 use crate::replica::deletion::expiry::SweepCursor;
 use crate::replica::disk::Disk;
-use crate::replica::dots::VnodeDots;
 use crate::replica::large_counters::LargeCounters;
 use crate::replica::notifications::ChangeNotifier;
 use crate::replica::read::empty_ranges::EmptyRangeCache;
 use crate::replica::record_cache::RecordCache;
 use crate::replica::rows::hints::HintUsage;
 use crate::replica::rows::records::RowThresholds;
-use crate::replica::rows::{KeyRef, corrupt_marks, meta, records, tombstone_index};
-use crate::replica::vnode::{DotsLoadState, Vnode};
+use crate::replica::rows::{KeyRef, corrupt_marks, records, tombstone_index};
+use crate::replica::vnodes::Vnodes;
+use crate::replica::vnodes::dots::VnodeDots;
 use crate::small_map::SmallMap;
 
 pub(crate) use disk::commits::CommitBarrier;
@@ -67,10 +65,7 @@ pub(crate) use write::{VnodeWrite, WriteResult};
 /// The replica side of a node. `W` identifies a request that waits for the disk.
 pub(crate) struct Replica<W> {
     pub(crate) disk: Disk<W>,
-    /// All vnodes with any state in memory.
-    vnodes: BTreeMap<VnodeId, Vnode>,
-    /// The vnodes with a corrupt clock whose rebuild has not begun.
-    awaiting_rebuild: BTreeSet<VnodeId>,
+    pub(crate) vnodes: Vnodes,
     /// The Paxos acceptors of the linearizable vnodes.
     acceptors: BTreeMap<VnodeId, Acceptor>,
     /// Vnodes that may have tombstones to garbage-collect.
@@ -86,9 +81,6 @@ pub(crate) struct Replica<W> {
     /// The net growth in keys without a TTL since startup, per bucket.
     non_expiring: BTreeMap<BucketId, i64>,
     large_counters: LargeCounters,
-    /// The row at which the trimming of residual tombstones resumes.
-    trimmed: Option<Vec<u8>>,
-    member_state: MemberState,
     /// The dots of values that this replica rejected as already seen. A missing-value check decides
     /// whether they were deleted or lost (rule R3), and ignores vnodes that this node no longer
     /// holds.
@@ -98,7 +90,6 @@ pub(crate) struct Replica<W> {
     /// even if the tombstones were purged in between. The check itself still runs again.
     found_deleted: BTreeSet<Dot>,
     rng: ChaCha12Rng,
-    clock_page_bytes: usize,
     carried_tombstone_bytes_max: usize,
     thresholds: RowThresholds,
     record_cache: RecordCache,
@@ -126,14 +117,10 @@ impl<W> Replica<W> {
     ) -> Result<Self, StorageError> {
         let disk = Disk::new(storage, limits.disk_backlog_bytes_max, &mut rng)?;
         let corrupt_keys = corrupt_marks::count(disk.storage())?;
-        let mut vnodes: BTreeMap<VnodeId, Vnode> = BTreeMap::new();
-        for id in meta::incomplete_vnodes(disk.storage())? {
-            vnodes.entry(id).or_default().is_incomplete = true;
-        }
-        let mut replica = Replica {
-            disk,
+        let vnodes = Vnodes::new(disk.storage(), limits.clock_page_bytes)?;
+        Ok(Replica {
             vnodes,
-            awaiting_rebuild: BTreeSet::new(),
+            disk,
             acceptors: BTreeMap::new(),
             vnodes_with_tombstones: BTreeSet::new(),
             removal_watches: BTreeMap::new(),
@@ -141,12 +128,9 @@ impl<W> Replica<W> {
             corruption_found: VecDeque::new(),
             non_expiring: BTreeMap::new(),
             large_counters: LargeCounters::new(limits.totals_bytes_max),
-            trimmed: None,
-            member_state: MemberState::default(),
             awaiting_check: BTreeMap::new(),
             found_deleted: BTreeSet::new(),
             rng,
-            clock_page_bytes: limits.clock_page_bytes,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
             thresholds: RowThresholds {
                 header_value_bytes_min: limits.header_value_bytes_min,
@@ -160,9 +144,7 @@ impl<W> Replica<W> {
             hints: SmallMap::new(),
             empty_ranges: EmptyRangeCache::default(),
             notifications: ChangeNotifier::default(),
-        };
-        replica.load_residual_tombstones()?;
-        Ok(replica)
+        })
     }
 
     fn storage(&self) -> &dyn Storage {
@@ -181,39 +163,6 @@ impl<W> Replica<W> {
 
     pub(crate) fn set_wall_clock(&mut self, wall_clock: WallClock) {
         self.wall_clock = wall_clock;
-    }
-
-    /// Returns a vnode's dot clock, reading it from disk if the vnode is not loaded.
-    pub(crate) fn clock(&self, id: VnodeId) -> Result<DotSet, StorageError> {
-        match self.dots(id) {
-            Some(dots) => Ok(dots.clock().to_set()),
-            None => Ok(VnodeDots::load(self.disk.storage(), id)?.clock().to_set()),
-        }
-    }
-
-    /// Returns the dots that a vnode has seen or adopted, and whose delayed values it therefore
-    /// rejects. Reads them from disk if the vnode is not loaded.
-    pub(crate) fn seen(&self, id: VnodeId) -> Result<DotSet, StorageError> {
-        match self.dots(id) {
-            Some(dots) => Ok(dots.copy_of_seen()),
-            None => Ok(VnodeDots::load(self.disk.storage(), id)?.copy_of_seen()),
-        }
-    }
-
-    /// Returns the number of value changes in a vnode since it was loaded, or `None` if it is not
-    /// loaded.
-    pub(crate) fn change_count(&self, id: VnodeId) -> Option<u64> {
-        self.dots(id).map(VnodeDots::changes)
-    }
-
-    /// The state and role of this node.
-    pub(crate) fn member_state(&self) -> MemberState {
-        self.member_state
-    }
-
-    /// Sets the state and role of this node. Only `context::lifecycle` calls this.
-    pub(crate) fn set_member_state(&mut self, member_state: MemberState) {
-        self.member_state = member_state;
     }
 
     /// Returns a key's record, or `None` if it is absent or unreadable. Unlike
@@ -235,7 +184,7 @@ impl<W> Replica<W> {
 
     /// Removes everything about a vnode from memory, because this node no longer holds it.
     pub(crate) fn forget_vnode(&mut self, vnode: VnodeId) {
-        self.vnodes.remove(&vnode);
+        self.vnodes.forget(vnode);
         self.acceptors.remove(&vnode);
         self.large_counters.forget_vnode(vnode);
         self.vnodes_with_tombstones.remove(&vnode);
@@ -244,9 +193,7 @@ impl<W> Replica<W> {
     /// The vnodes that may have gained rows since startup, and those with an acceptor row.
     pub(crate) fn vnodes_with_new_rows(&self) -> impl Iterator<Item = VnodeId> {
         self.vnodes
-            .iter()
-            .filter(|(_, vnode)| vnode.may_have_rows())
-            .map(|(id, _)| *id)
+            .with_new_rows()
             .chain(self.acceptors.keys().copied())
     }
 
@@ -264,23 +211,8 @@ impl<W> Replica<W> {
         id: VnodeId,
         mut dots: impl Iterator<Item = Dot>,
     ) -> bool {
-        let vnode = self.vnode_unchecked(id);
+        let vnode = self.vnodes.load_unchecked(self.disk.storage(), id);
         vnode.is_ok_and(|vnode| dots.any(|dot| vnode.clock().contains(dot)))
-    }
-
-    /// Returns a vnode's in-memory state, creating it if needed. Does not load its dots.
-    fn vnode_state(&mut self, id: VnodeId) -> &mut Vnode {
-        self.vnodes.entry(id).or_default()
-    }
-
-    /// The dots of a vnode. See [`Vnode::dots`].
-    fn dots(&self, id: VnodeId) -> Option<&VnodeDots> {
-        self.vnodes.get(&id).and_then(Vnode::dots)
-    }
-
-    /// The mutable version of [`Replica::dots`].
-    fn dots_mut(&mut self, id: VnodeId) -> Option<&mut VnodeDots> {
-        self.vnodes.get_mut(&id).and_then(Vnode::dots_mut)
     }
 
     /// Loads the record of a key, and the state of its vnode. If the record is corrupt, this marks
@@ -325,48 +257,16 @@ impl<W> Replica<W> {
 
     /// Returns a vnode's dots, loading them on first use.
     fn vnode(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
-        self.disk.check_disk()?;
-        self.vnode_unchecked(id)
+        self.vnodes.load(&self.disk, id)
     }
 
-    /// Like [`Replica::vnode`], but also works after the disk has failed.
-    fn vnode_unchecked(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
-        let vnode = self.vnodes.entry(id).or_default();
-        if let DotsLoadState::Unused = vnode.dots {
-            vnode.dots = match VnodeDots::load(self.disk.storage(), id) {
-                Ok(dots) => {
-                    DotsLoadState::Loaded(Box::new(dots.split_above(self.clock_page_bytes)))
-                }
-                Err(StorageError::Corrupt { .. }) => {
-                    self.awaiting_rebuild.insert(id);
-                    DotsLoadState::Unreadable
-                }
-                Err(error) => return Err(unreadable(&error)),
-            };
-        }
-        vnode
-            .dots_mut()
-            .ok_or_else(|| Rejection::Recovering("rebuilding a corrupt vector clock".to_owned()))
+    /// See [`Vnodes::clock`].
+    pub(crate) fn clock(&self, id: VnodeId) -> Result<DotSet, StorageError> {
+        self.vnodes.clock(self.disk.storage(), id)
     }
 
-    /// Adds the rows of a vnode's dots that have changed to `batch`.
-    fn put_dots(&mut self, id: VnodeId, batch: &mut Batch) {
-        if let Some(dots) = self.dots_mut(id) {
-            dots.put_rows(batch);
-        }
-    }
-
-    /// The dots seen by this vnode's exchange partner. A recovering or bootstrapping vnode rejects
-    /// delayed values with these dots. `None` for all other vnodes.
-    ///
-    /// The partner may have deleted a value and purged its tombstone. Accepting a delayed duplicate
-    /// of that value during the exchange would resurrect it.
-    fn peer_seen(&self, id: VnodeId) -> Option<&DotSet> {
-        self.vnodes.get(&id)?.peer_seen.as_ref()
-    }
-
-    /// Sets the result of [`Replica::peer_seen`].
-    pub(crate) fn set_peer_seen(&mut self, id: VnodeId, seen: Option<DotSet>) {
-        self.vnode_state(id).peer_seen = seen;
+    /// See [`Vnodes::seen`].
+    pub(crate) fn seen(&self, id: VnodeId) -> Result<DotSet, StorageError> {
+        self.vnodes.seen(self.disk.storage(), id)
     }
 }

@@ -418,7 +418,7 @@ impl Proposer {
         if term.has_unchosen() {
             // The dots of these entries may never be merged, so switch to a new actor to avoid a
             // permanent gap in the dot clocks.
-            cx.replica.renew_actor(self.vnode);
+            cx.replica.vnodes.renew_actor(self.vnode);
         }
         let mut requeued: Vec<_> = term
             .waiting()

@@ -443,7 +443,9 @@ impl Coordinator {
             // Only a rescan checks for keys marked as corrupt. With `r` above 1, a corrupt key
             // makes the replicas disagree, which triggers that rescan. With `r=1`, a listing may
             // miss keys anyway.
-            cx.replica.check(Permission::for_read(scan.strict), vnode)?;
+            cx.replica
+                .vnodes
+                .check(Permission::for_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {
                 cx.replica.check_range(vnode, scan)?;
             }

@@ -22,7 +22,7 @@ pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Localit
 /// writes are rejected then, so ownership would flap.
 pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
     cx.may(permission_to_coordinate(target.id))
-        && cx.replica.is_complete(target.vnode)
+        && cx.replica.vnodes.is_complete(target.vnode)
         && (!target.policy.values.owner_needs_accurate_clock()
             || cx.clock_state() == ClockState::Synchronized)
 }

@@ -185,7 +185,11 @@ fn can_serve_locally(cx: &NodeContext, request: &Request, target: &KeyTarget) ->
     let returns_body = request.options().is_some_and(|options| options.return_body);
     cx.may(permission_to_coordinate(target.id))
         && (!request.is_write() || cx.replica.disk.check_space_for_bucket(target.id).is_ok())
-        && (!returns_body || cx.replica.may(Permission::ServeQuorumReads, target.vnode))
+        && (!returns_body
+            || cx
+                .replica
+                .vnodes
+                .may(Permission::ServeQuorumReads, target.vnode))
 }
 
 /// Whether `node` is a better coordinator than this node: `node` is healthy, and this node is

@@ -41,7 +41,7 @@ fn build_missing_items_repair(
     present: &DotSet,
 ) -> Option<MergeRequest> {
     let vnode = reply.vnode;
-    if !cx.is_replica(vnode) || !cx.replica.may(Permission::ServeQuorumReads, vnode) {
+    if !cx.is_replica(vnode) || !cx.replica.vnodes.may(Permission::ServeQuorumReads, vnode) {
         return None;
     }
     let mut changes = Vec::new();

@@ -9,7 +9,6 @@
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
-use quorate_causal::Digest;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{KeyspaceId, Partition};
@@ -98,7 +97,7 @@ impl BucketPurgeJob {
         let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
         with_tombstones.retain(|vnode| replica.vnodes_with_tombstones.contains(vnode));
         let with_leaves =
-            vnodes.filter(|vnode| keyspaces.len() > 1 && replica.may_have_leaves(*vnode));
+            vnodes.filter(|vnode| keyspaces.len() > 1 && replica.vnodes.may_have_leaves(*vnode));
         self.records
             .prefetch_targets(with_tombstones, with_leaves.collect(), units)
     }
@@ -154,7 +153,7 @@ impl BucketPurgeJob {
             partition,
             keyspace,
         });
-        let hashes = vnodes.clone().filter_map(|id| replica.hashes(id));
+        let hashes = vnodes.clone().filter_map(|id| replica.vnodes.hashes(id));
         let leaves: usize = hashes.map(|hashes| hashes.tree.count() as usize).sum();
         // The bucket's size is unknown, so use point deletes until they have cost as much as the
         // leaf scan would (the ski rental problem).
@@ -211,7 +210,9 @@ impl BucketPurgeJob {
                 if has_leaves {
                     for (row, value) in &rows {
                         if let Some(leaf) = Leaf::parse(row) {
-                            replica.note_deleted_leaf(leaf, leaves::parse_digest(value));
+                            replica
+                                .vnodes
+                                .note_deleted_leaf(leaf, leaves::parse_digest(value));
                         }
                     }
                 }
@@ -281,11 +282,6 @@ impl<W> Replica<W> {
         }
     }
 
-    fn may_have_leaves(&self, id: VnodeId) -> bool {
-        self.vnodes.contains_key(&id)
-            && self.hashes(id).is_none_or(|hashes| !hashes.tree.is_empty())
-    }
-
     /// Deletes the leaf of a purged record, which may have belonged to any of `keyspaces`.
     fn delete_leaves(
         &mut self,
@@ -308,27 +304,14 @@ impl<W> Replica<W> {
         }) {
             let leaf = Leaf::for_key(KeyRef::new(id, deleted.bucket, &deleted.key));
             let digest = match &record {
-                _ if !self.may_have_leaves(id) => Ok(None),
+                _ if !self.vnodes.may_have_leaves(id) => Ok(None),
                 Some(record) => Ok(RecordIndexInfo::from_record(record).digest()),
-                None => self.leaf_digest(id, deleted.bucket, &deleted.key),
+                None => self.vnodes.leaf_digest(self.disk.storage(), leaf.at),
             };
             if let Some(digest) = digest.transpose() {
-                self.note_deleted_leaf(leaf, digest.ok());
+                self.vnodes.note_deleted_leaf(leaf, digest.ok());
             }
             leaves::put(leaf, None, batch);
         }
-    }
-
-    /// Removes a leaf from the in-memory Merkle tree. `digest` is `None` if the leaf is unreadable.
-    fn note_deleted_leaf(&mut self, leaf: Leaf<'_>, digest: Option<Digest>) {
-        let id = leaf.at.vnode;
-        if !self.vnodes.contains_key(&id) {
-            return;
-        }
-        if digest.is_none() {
-            return self.vnode_state(id).hashes.reload(id);
-        }
-        self.apply_leaf_change(leaf, digest, None);
-        self.update_scrub_hashes(leaf.at, digest, None);
     }
 }

@@ -4,6 +4,5 @@
 pub(crate) mod bucket_purge;
 pub(crate) mod expired_data;
 pub(crate) mod expiry;
-pub(crate) mod residual_tombstones;
 pub(crate) mod tombstones;
 pub(crate) mod vnode_cleanup;

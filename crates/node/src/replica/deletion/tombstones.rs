@@ -10,13 +10,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
-use quorate_protocol::{KeyTombstones, Rejection, VnodeId};
+use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
+use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::deletion::expiry;
 use crate::replica::rows::records::RecordIndexInfo;
-use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
+use crate::replica::rows::{KeyRef, OwnedKey, residual, tombstone_index, unreadable};
 use crate::replica::session::live_dots;
 use crate::replica::units::{decoded_cost, rate_limit_bytes};
 use crate::replica::write::merge::MergeSource;
@@ -195,7 +196,9 @@ impl<W> Replica<W> {
             // Keep the intervals with unseen dots as residual tombstones, so that their values
             // cannot be resurrected.
             let unseen = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(&removed);
-            let kept = self.keep_residual_tombstones(key_ref, &unseen, batch);
+            let kept =
+                self.vnodes
+                    .keep_residual_tombstones(self.disk.storage(), key_ref, &unseen, batch);
             kept.map_err(|e| unreadable(&e))?;
             had_any
         };
@@ -382,6 +385,70 @@ impl<W> Replica<W> {
         tombstone_index::put_unmarked(key_ref, &mut batch);
         self.vnodes_with_tombstones.insert(key_ref.vnode);
         self.disk.commit_numbered(batch, DurabilityLevel::Written);
+    }
+
+    /// Returns the tombstones of up to `count` keys for a replica that adopts this vnode's clock,
+    /// and the resume position if more remain. Residual tombstones come last, because ordinary ones
+    /// may become residual during the scan.
+    pub(crate) fn scan_all_tombstones(
+        &mut self,
+        vnode: VnodeId,
+        from: Option<Vec<u8>>,
+        count: usize,
+    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
+        let (mut found, from) = match from {
+            Some(from) if residual::contains_position(vnode, &from) => (Vec::new(), Some(from)),
+            from => match self.scan_tombstones(vnode, from, count)? {
+                (found, None) if self.vnodes.residual(vnode).is_some() => (found, None),
+                page => return Ok(page),
+            },
+        };
+        let bounds = residual::vnode_bounds(vnode).resumed_at(from.as_deref());
+        let page = residual::page(self.storage(), &bounds, count - found.len())
+            .map_err(|e| unreadable(&e))?;
+        found.extend(
+            page.rows
+                .into_iter()
+                .map(|((_, bucket, key), dots)| KeyTombstones {
+                    bucket,
+                    key,
+                    dots: dots.encode(),
+                    expired: false,
+                }),
+        );
+        Ok((found, page.next))
+    }
+
+    /// See [`Vnodes::key_residual_tombstones`].
+    pub(crate) fn key_residual_tombstones(
+        &self,
+        vnode: VnodeId,
+        bucket: BucketId,
+        key: &[u8],
+    ) -> Result<DotSet, StorageError> {
+        self.vnodes
+            .key_residual_tombstones(self.disk.storage(), vnode, bucket, key)
+    }
+
+    /// See [`Vnodes::record_completed_exchange`].
+    pub(crate) fn record_completed_exchange(
+        &mut self,
+        id: VnodeId,
+        other: NodeId,
+        theirs: &DotSet,
+        others: &[NodeId],
+    ) -> Result<(), Rejection> {
+        self.vnodes
+            .record_completed_exchange(&mut self.disk, id, other, theirs, others)
+    }
+
+    /// See [`Vnodes::trim_residual_tombstones`].
+    pub(crate) fn trim_residual_tombstones(
+        &mut self,
+        is_obsolete: impl Fn(&OwnedKey) -> bool,
+    ) -> bool {
+        self.vnodes
+            .trim_residual_tombstones(&mut self.disk, is_obsolete)
     }
 }
 

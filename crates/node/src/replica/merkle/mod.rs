@@ -1,7 +1,5 @@
-//! The vnodes' Merkle trees, and the partition sizes that the scrub measures.
+//! The jobs that read the vnodes' Merkle trees for anti-entropy. `vnodes::hashes` maintains the
+//! trees.
 
-pub(crate) mod hashes;
 pub(crate) mod roots;
-mod scrub;
-pub(crate) mod sizes;
 pub(crate) mod trees;

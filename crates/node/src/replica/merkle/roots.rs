@@ -42,13 +42,13 @@ impl RootHashJob {
         let remaining = self.vnodes[self.roots.len()..].iter().flatten();
         let mut targets: Vec<PrefetchTarget> = remaining
             .clone()
-            .filter(|vnode| replica.dots(**vnode).is_none())
+            .filter(|vnode| replica.vnodes.dots(**vnode).is_none())
             .map(|vnode| dot_pages::prefetch_targets(*vnode, units))
             .collect();
         if now < self.load_until {
             let leaves = remaining
                 .clone()
-                .find_map(|vnode| replica.root_prefetch_targets(*vnode, units));
+                .find_map(|vnode| replica.vnodes.root_prefetch_targets(*vnode, units));
             targets.extend(leaves);
         }
         targets
@@ -65,7 +65,7 @@ impl RootHashJob {
         while let Some(vnode) = self.vnodes.get(self.roots.len()) {
             // A vnode with a corrupt dot clock is unreadable too, and has no root to return.
             let readable = vnode.filter(|vnode| replica.vnode(*vnode).is_ok());
-            let is_loaded = readable.is_some_and(|vnode| replica.hashes(vnode).is_some());
+            let is_loaded = readable.is_some_and(|vnode| replica.vnodes.hashes(vnode).is_some());
             let vnode = match readable {
                 Some(vnode) if is_loaded || now < self.load_until => vnode,
                 _ => {

@@ -9,16 +9,14 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::Digest;
 use quorate_merkle::{HashSum, Range, RangeHasher, leaf, position};
 use quorate_protocol::{
     AcceptorReport, BucketId, KeyDigest, MaintenanceReply, RANGE_KEYS_MAX, RANGES_MAX,
     RangeSummary, Rejection, ReplicaReply, RootRequest, TreeRangesRequest, VnodeId,
 };
-use quorate_storage::{Batch, PrefetchTarget, StorageError};
+use quorate_storage::{PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::merkle::hashes::TreeHashes;
 use crate::replica::rows::corrupt_marks::{Corruption, CorruptionKind};
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::RecordIndexInfo;
@@ -26,23 +24,6 @@ use crate::replica::rows::{Bounds, KeyRef, unreadable};
 use crate::replica::units::{SEEK_UNITS, rejected};
 
 impl<W> Replica<W> {
-    /// Returns a key's leaf digest, if any. A corrupt leaf counts as missing, and triggers a
-    /// recomputation of the in-memory tree, which may be wrong.
-    pub(in crate::replica) fn leaf_digest(
-        &mut self,
-        id: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-    ) -> Result<Option<Digest>, Rejection> {
-        match leaves::get(self.storage(), Leaf::for_key(KeyRef::new(id, bucket, key))) {
-            Err(StorageError::Corrupt { .. }) => {
-                self.vnode_state(id).hashes.reload(id);
-                Ok(None)
-            }
-            stored => stored.map_err(|e| unreadable(&e)),
-        }
-    }
-
     /// Handles an error from a leaf scan by rewriting the corrupt leaf from its record. Returns
     /// true if it did, in which case the caller may continue reading. If the record is missing or
     /// corrupt too, marks the key as corrupt, so that other replicas repair both.
@@ -75,21 +56,6 @@ impl<W> Replica<W> {
             });
         }
         is_repaired
-    }
-
-    /// Replaces a key's leaf, both in `batch` and in the in-memory tree.
-    pub(in crate::replica) fn put_leaf(
-        &mut self,
-        id: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-        before: Option<Digest>,
-        after: Option<Digest>,
-        batch: &mut Batch,
-    ) {
-        let changed = Leaf::for_key(KeyRef::new(id, bucket, key));
-        self.apply_leaf_change(changed, before, after);
-        leaves::put(changed, after, batch);
     }
 
     /// Returns a vnode's root hash once its tree is loaded. If requested, the reply also contains
@@ -127,19 +93,41 @@ impl<W> Replica<W> {
     /// Returns the hashes of a range's children, if they are in memory and the range has too many
     /// keys to list.
     fn cached_hashes(&self, id: VnodeId, range: Range) -> Option<Vec<(u8, u128)>> {
-        let (keys, hashes) = self.hashes(id)?.tree.cached_range_hashes(range)?;
+        let (keys, hashes) = self.vnodes.hashes(id)?.tree.cached_range_hashes(range)?;
         (keys > RANGE_KEYS_MAX as u64).then(|| to_wire(hashes))
     }
 
-    /// Estimates how many leaves a replica of this vnode must read to hash a range's children.
-    pub(crate) fn leaves_to_read(&self, id: VnodeId, range: Range) -> u64 {
-        match self.hashes(id) {
-            Some(TreeHashes { tree, .. }) if tree.cached_range_hashes(range).is_none() => {
-                let bits = 8 * u32::from(range.depth());
-                tree.count().checked_shr(bits).unwrap_or(0)
-            }
-            _ => 0,
+    /// Returns a vnode's root hash. If the tree is not loaded yet, reads the next `units` leaves,
+    /// and returns `None` if more remain.
+    pub(crate) fn load_root(
+        &mut self,
+        id: VnodeId,
+        units: usize,
+    ) -> Result<Option<HashSum>, StorageError> {
+        if self.vnodes.hashes(id).is_none() {
+            self.load_hashes(id, units)?;
         }
+        Ok(self.vnodes.hashes(id).map(|hashes| hashes.tree.root()))
+    }
+
+    /// Adds the next `units` leaves to the tree that is being loaded, and repairs a corrupt leaf.
+    /// Returns whether more remain.
+    pub(crate) fn load_hashes(&mut self, id: VnodeId, units: usize) -> Result<bool, StorageError> {
+        match self.vnodes.load_hashes(self.disk.storage(), id, units) {
+            Err(error) if self.repair_leaf(id, &error) => Ok(true),
+            result => result,
+        }
+    }
+
+    /// See [`Vnodes::store_hashes`].
+    pub(crate) fn store_hashes(&mut self, vnodes: &[VnodeId]) {
+        self.vnodes
+            .store_hashes(&mut self.disk, &mut self.rng, vnodes)
+    }
+
+    /// See [`Vnodes::load_stored_hashes`].
+    pub(crate) fn load_stored_hashes(&mut self, vnodes: &[VnodeId]) {
+        self.vnodes.load_stored_hashes(&mut self.disk, vnodes)
     }
 }
 

@@ -117,7 +117,7 @@ impl<W> Replica<W> {
         for (bucket, key) in keys {
             let key_ref = KeyRef::new(vnode, bucket, key);
             rows.extend(prefetch::record(key_ref));
-            if self.residual(vnode).is_some() {
+            if self.vnodes.residual(vnode).is_some() {
                 rows.push(residual::row_for_key(key_ref));
             }
         }

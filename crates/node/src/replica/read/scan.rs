@@ -456,7 +456,7 @@ impl ScanJob {
         if let Some(cursor) = &self.reading
             && let Some((last, changes)) = &cursor.paused
             && self.is_atomic
-            && *changes != replica.change_count(self.vnode(cursor.partition))
+            && *changes != replica.vnodes.change_count(self.vnode(cursor.partition))
         {
             // Use the earlier of this key and the current horizon, which a full reply may have
             // moved.
@@ -509,7 +509,7 @@ impl ScanJob {
         units: &mut usize,
     ) -> Result<bool, Rejection> {
         let vnode = self.vnode(cursor.partition);
-        let changes = replica.change_count(vnode);
+        let changes = replica.vnodes.change_count(vnode);
         let Replica {
             disk,
             empty_ranges,

@@ -91,7 +91,7 @@ impl<W> Replica<W> {
             at: (vnode, bucket, key.clone()),
             kind,
         });
-        if let Some(dots) = self.dots_mut(vnode) {
+        if let Some(dots) = self.vnodes.dots_mut(vnode) {
             dots.on_record_lost();
         }
         let mut batch = Batch::new();
@@ -128,7 +128,9 @@ impl<W> Replica<W> {
             stored => stored?,
         };
         let mut record = known.clone();
-        let removed = self.dots_with_residual_tombstones(key_ref, theirs)?;
+        let removed =
+            self.vnodes
+                .dots_with_residual_tombstones(self.disk.storage(), key_ref, theirs)?;
         record.merge(&Record::from_parts(Vec::new(), removed));
         record.merge(theirs);
         let mut batch = Batch::new();
@@ -136,7 +138,7 @@ impl<W> Replica<W> {
         let live = record.live().iter().map(|s| s.range.dot);
         let restored = live.filter(|dot| known.find(*dot).is_none());
         self.vnode(vnode)?.add_to_clock(restored);
-        self.put_dots(vnode, &mut batch);
+        self.vnodes.put_dots(vnode, &mut batch);
         self.unmark_corrupt(vnode, bucket, key, &mut batch);
         let row = Bytes::from(key_ref.row());
         self.check_removal_watch(&row, theirs);

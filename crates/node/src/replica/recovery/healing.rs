@@ -15,12 +15,11 @@ use quorate_protocol::{
 };
 use quorate_storage::{Batch, DurabilityLevel};
 
-use crate::permissions::{Permission, VnodeState};
+use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::rows::records::RecordIndexInfo;
-use crate::replica::rows::{KeyRef, OwnedKey, encoded, meta, unreadable};
+use crate::replica::rows::{KeyRef, OwnedKey, encoded, unreadable};
 use crate::replica::session::live_dots;
-use crate::replica::vnode::Vnode;
 use crate::replica::write::merge::MergeSource;
 
 /// The maximum number of keys that wait for a missing-value check.
@@ -31,29 +30,7 @@ const AWAITING_CHECK_MAX: usize = 1024;
 const FOUND_DELETED_MAX: usize = 16 * 1024;
 
 impl<W> Replica<W> {
-    /// The state of a vnode. It is never `Bootstrapping`, because that depends on the layouts. The
-    /// difference matters only for Paxos votes.
-    fn vnode_lifecycle_state(&self, vnode: VnodeId) -> VnodeState {
-        if self.is_complete(vnode) {
-            VnodeState::Complete
-        } else {
-            VnodeState::Recovering
-        }
-    }
-
-    /// Whether a vnode has a permission.
-    pub(crate) fn may(&self, permission: Permission, vnode: VnodeId) -> bool {
-        self.member_state
-            .allows_for(permission, self.vnode_lifecycle_state(vnode))
-    }
-
-    /// Like [`Replica::may`], but returns the reason for a denial.
-    pub(crate) fn check(&self, permission: Permission, vnode: VnodeId) -> Result<(), Rejection> {
-        self.member_state
-            .check_for(permission, self.vnode_lifecycle_state(vnode))
-    }
-
-    /// Like [`Replica::check`], but also rejects a key whose record is corrupt.
+    /// Like [`Vnodes::check`], but also rejects a key whose record is corrupt.
     pub(crate) fn check_key(
         &mut self,
         permission: Permission,
@@ -61,7 +38,7 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &[u8],
     ) -> Result<(), Rejection> {
-        self.check(permission, vnode)?;
+        self.vnodes.check(permission, vnode)?;
         if self.is_corrupt(vnode, bucket, key)? {
             Err(Rejection::Corrupt("repair in progress".to_owned()))
         } else {
@@ -73,51 +50,7 @@ impl<W> Replica<W> {
     /// Loads the vnode's clock first, because it may be corrupt.
     pub(crate) fn is_intact(&mut self, vnode: VnodeId) -> Result<bool, Rejection> {
         self.vnode(vnode)?;
-        Ok(self.may(Permission::ConfirmDeletes, vnode))
-    }
-
-    /// Whether the vnode has all the data that it should have (see `context::completeness`), and
-    /// its clock can be read.
-    pub(crate) fn is_complete(&self, vnode: VnodeId) -> bool {
-        self.vnodes.get(&vnode).is_none_or(Vnode::is_complete)
-    }
-
-    /// Persistently marks these vnodes as possibly missing data.
-    pub(crate) fn mark_incomplete(&mut self, vnodes: &[VnodeId]) {
-        let mut batch = Batch::new();
-        for id in vnodes {
-            let vnode = self.vnode_state(*id);
-            vnode.is_incomplete = true;
-            vnode.is_filled = false;
-            vnode.residual.reset_comparison();
-            meta::put_incomplete(*id, &mut batch);
-        }
-        if !batch.is_empty() {
-            // Commit even if the disk has failed. The next commit records why the vnodes are
-            // incomplete, and a failed disk may still persist both commits.
-            self.disk.commit_unchecked(batch, DurabilityLevel::Written);
-        }
-    }
-
-    /// Persistently marks a vnode as having all its data.
-    pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
-        let mut batch = Batch::new();
-        meta::delete_incomplete(vnode, &mut batch);
-        self.disk.commit(batch)?;
-        self.vnode_state(vnode).is_incomplete = false;
-        Ok(())
-    }
-
-    /// Whether the vnode may lack data.
-    pub(crate) fn is_incomplete(&self, vnode: VnodeId) -> bool {
-        let vnode = self.vnodes.get(&vnode);
-        vnode.is_some_and(|vnode| vnode.is_incomplete)
-    }
-
-    /// The vnodes that may lack data.
-    pub(crate) fn incomplete_vnodes(&self) -> Vec<VnodeId> {
-        let incomplete = self.vnodes.iter().filter(|(_, vnode)| vnode.is_incomplete);
-        incomplete.map(|(id, _)| *id).collect()
+        Ok(self.vnodes.may(Permission::ConfirmDeletes, vnode))
     }
 
     /// Merges another replica's record. Returns the record after the merge, and whether it changed.
@@ -153,13 +86,14 @@ impl<W> Replica<W> {
         key: &[u8],
         record: &Record,
     ) -> Result<bool, Rejection> {
-        let stored = self.leaf_digest(vnode, bucket, key)?;
+        let key_ref = KeyRef::new(vnode, bucket, key);
+        let stored = self.vnodes.leaf_digest(self.disk.storage(), key_ref)?;
         let expected = RecordIndexInfo::from_record(record).digest();
         if stored == expected {
             return Ok(false);
         }
         let mut batch = Batch::new();
-        self.put_leaf(vnode, bucket, key, stored, expected, &mut batch);
+        self.vnodes.put_leaf(key_ref, stored, expected, &mut batch);
         self.disk.commit_numbered(batch, DurabilityLevel::Written);
         Ok(true)
     }
@@ -170,7 +104,8 @@ impl<W> Replica<W> {
         &mut self,
         request: &DotStatusRequest,
     ) -> Result<DotStatuses, Rejection> {
-        self.check(Permission::VoteOnMissingValues, request.vnode)?;
+        self.vnodes
+            .check(Permission::VoteOnMissingValues, request.vnode)?;
         let intact = self.is_intact(request.vnode)?;
         let is_corrupt = self.is_corrupt(request.vnode, request.bucket, &request.key)?;
         if is_corrupt {
@@ -227,7 +162,13 @@ impl<W> Replica<W> {
     ) -> Result<DotSet, Rejection> {
         let residual = self.key_residual_tombstones(vnode, bucket, key);
         let mut known = dots.intersection(&residual.map_err(|e| unreadable(&e))?);
-        known.join(&self.vnode_unchecked(vnode)?.seen().intersect_with(dots));
+        known.join(
+            &self
+                .vnodes
+                .load_unchecked(self.disk.storage(), vnode)?
+                .seen()
+                .intersect_with(dots),
+        );
         Ok(known)
     }
 
@@ -302,10 +243,10 @@ impl<W> Replica<W> {
         }
         self.found_deleted.extend(removed);
         let mut batch = Batch::new();
-        if let Some(dots) = self.dots_mut(vnode) {
+        if let Some(dots) = self.vnodes.dots_mut(vnode) {
             dots.add_to_clock(removed.iter().copied());
         }
-        self.put_dots(vnode, &mut batch);
+        self.vnodes.put_dots(vnode, &mut batch);
         if !batch.is_empty() {
             self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
@@ -405,7 +346,7 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         self.put_record(vnode, bucket, key, &before, &record, &mut batch);
         self.vnode(vnode)?.add_to_clock(dots.into_iter());
-        self.put_dots(vnode, &mut batch);
+        self.vnodes.put_dots(vnode, &mut batch);
         self.disk.commit_numbered(batch, DurabilityLevel::Written);
         self.disk
             .mark_row_unwritten(KeyRef::new(vnode, bucket, key).row().into());
@@ -443,14 +384,18 @@ impl<W> Replica<W> {
         self.awaiting_check.pop_first()
     }
 
-    /// Adopts the dots that another replica had seen when a complete exchange with it began.
+    /// See [`Vnodes::adopt`].
     pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Rejection> {
-        let mut batch = Batch::new();
-        self.vnode(vnode)?.adopt(theirs);
-        self.put_dots(vnode, &mut batch);
-        if !batch.is_empty() {
-            self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        }
-        Ok(())
+        self.vnodes.adopt(&mut self.disk, vnode, theirs)
+    }
+
+    /// See [`Vnodes::mark_incomplete`].
+    pub(crate) fn mark_incomplete(&mut self, vnodes: &[VnodeId]) {
+        self.vnodes.mark_incomplete(&mut self.disk, vnodes)
+    }
+
+    /// See [`Vnodes::mark_complete`].
+    pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
+        self.vnodes.mark_complete(&mut self.disk, vnode)
     }
 }

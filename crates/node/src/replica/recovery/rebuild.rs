@@ -14,14 +14,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::{Dot, PagedDotSet, Record};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
+use quorate_storage::{PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::dots::VnodeDots;
 use crate::replica::head::Head;
 use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
-use crate::replica::vnode::DotsLoadState;
 
 /// The progress of rebuilding one vnode's clock.
 #[derive(Debug)]
@@ -106,43 +104,12 @@ fn add_dots(record: &Record, found: &mut PagedDotSet) {
 }
 
 impl<W> Replica<W> {
-    /// The vnodes whose clocks are corrupt, and are not being rebuilt yet.
-    pub(crate) fn clocks_to_rebuild(&mut self) -> Vec<VnodeId> {
-        // A vnode may have been deleted since, or may have a new clock.
-        self.awaiting_rebuild.retain(|id| {
-            self.vnodes
-                .get(id)
-                .is_some_and(|vnode| matches!(vnode.dots, DotsLoadState::Unreadable))
-        });
-        self.awaiting_rebuild.iter().copied().collect()
-    }
-
-    /// Records that a job has started rebuilding a vnode's clock.
-    pub(crate) fn begin_rebuild(&mut self, id: VnodeId) {
-        self.awaiting_rebuild.remove(&id);
-    }
-
-    /// Ends a rebuild without a result. The next use of the vnode finds the corrupt clock again.
-    pub(crate) fn cancel_rebuild(&mut self, id: VnodeId) {
-        self.vnode_state(id).dots = DotsLoadState::Unused;
-    }
-
-    /// Installs a new clock, built from the readable pages of the old one and the dots `found` in
-    /// the vnode's records. Mark the vnode as incomplete first.
+    /// See [`Vnodes::install_rebuilt_clock`].
     pub(crate) fn install_rebuilt_clock(
         &mut self,
         id: VnodeId,
         found: &PagedDotSet,
     ) -> Result<(), StorageError> {
-        let (mut dots, corrupt) = VnodeDots::salvage(self.disk.storage(), id)?;
-        let mut batch = Batch::new();
-        for page in corrupt {
-            page.delete(&mut batch);
-        }
-        dots.rebuild(found);
-        dots.put_rows(&mut batch);
-        self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        self.vnode_state(id).dots = DotsLoadState::Loaded(Box::new(dots));
-        Ok(())
+        self.vnodes.install_rebuilt_clock(&mut self.disk, id, found)
     }
 }

@@ -9,17 +9,6 @@ use crate::replica::rows::{KeyRef, meta, records};
 use crate::replica::write::merge::{MergeBatch, MergeResult, MergeSource};
 
 impl<W> Replica<W> {
-    /// Whether the vnode is incomplete, and has neither finished nor skipped its stream.
-    pub(crate) fn needs_stream(&self, id: VnodeId) -> bool {
-        let vnode = self.vnodes.get(&id);
-        vnode.is_some_and(|vnode| vnode.is_incomplete && !vnode.is_filled)
-    }
-
-    /// Records that the vnode needs no stream, or has finished one.
-    pub(crate) fn mark_stream_done(&mut self, id: VnodeId) {
-        self.vnode_state(id).is_filled = true;
-    }
-
     /// Merges whole records in ascending key order, and stores the resume position in the same
     /// commit. Keys that are corrupt locally are left for the exchange that follows the stream.
     ///
@@ -86,7 +75,9 @@ impl<W> Replica<W> {
         incoming: &Record,
         changes: &mut MergeBatch,
     ) -> Result<MergeResult, Rejection> {
-        let removed = self.dots_with_residual_tombstones(key_ref, incoming)?;
+        let removed =
+            self.vnodes
+                .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
         let empty = Record::new().into();
         self.merge_record(
             key_ref,

@@ -15,10 +15,10 @@ use rand::Rng as _;
 
 use crate::permissions::Permission;
 use crate::replica::Replica;
-use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
+use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::{KeyMutation, VnodeWrite, WriteResult};
 
@@ -172,13 +172,13 @@ impl<W> Replica<W> {
         records: &mut [LoadedRecord],
         role: Role,
     ) -> Result<Vec<Change>, LocalWriteError> {
-        let before = self.generator(write.vnode).clone();
+        let before = self.vnodes.generator(write.vnode).clone();
         let changes = self
             .compute_changes_and_dots(write, records, role)
             .inspect_err(|_| {
                 // Roll back the generator, because a dot that is created but never sent would leave
                 // a permanent gap in every clock.
-                *self.generator(write.vnode) = before;
+                *self.vnodes.generator(write.vnode) = before;
             })?;
         self.cache_dots(write, records, &changes, role);
         Ok(changes.into_iter().map(|(change, _)| change).collect())
@@ -192,7 +192,7 @@ impl<W> Replica<W> {
         write: &VnodeWrite,
         header: &mut LoadedRecord,
     ) -> Option<Change> {
-        let before = self.generator(write.vnode).clone();
+        let before = self.vnodes.generator(write.vnode).clone();
         let records = slice::from_mut(header);
         match self.compute_changes_and_dots(write, records, Role::Replica) {
             Ok(mut changes) if changes[0].0.record.replaces(&records[0].record) => {
@@ -200,7 +200,7 @@ impl<W> Replica<W> {
                 changes.pop().map(|(change, _)| change)
             }
             _ => {
-                *self.generator(write.vnode) = before;
+                *self.vnodes.generator(write.vnode) = before;
                 None
             }
         }
@@ -305,11 +305,6 @@ impl<W> Replica<W> {
         Ok(changes)
     }
 
-    pub(super) fn generator(&mut self, vnode: VnodeId) -> &mut DotGenerator {
-        let dots = self.dots_mut(vnode).expect("the vnode was just loaded");
-        dots.seen_and_generator().1
-    }
-
     /// Computes the change that a write makes to the record of one key. Also returns the last dot
     /// that it has created.
     fn change(
@@ -324,12 +319,13 @@ impl<W> Replica<W> {
         let no_record = Record::new();
         let no_dots = DotSet::new();
         let read = plan.read.as_ref().unwrap_or(&no_record);
-        let confirmed =
-            if role == Role::Replica && !self.may(Permission::ServeQuorumReads, write.vnode) {
-                self.confirmed_for_write(write.vnode, plan, record)?
-            } else {
-                Cow::Borrowed(record)
-            };
+        let confirmed = if role == Role::Replica
+            && !self.vnodes.may(Permission::ServeQuorumReads, write.vnode)
+        {
+            self.confirmed_for_write(write.vnode, plan, record)?
+        } else {
+            Cow::Borrowed(record)
+        };
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.retains_pre_read_values(&plan.write.action) {
@@ -344,9 +340,9 @@ impl<W> Replica<W> {
         // accepts such markers, so clients could use them to fill its reserve.
         let marks_absent = plan.has_several_regions && !self.disk.is_full();
         let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
-        let vnode = self.vnodes.get_mut(&write.vnode);
-        let dots = vnode
-            .and_then(|vnode| vnode.dots_mut())
+        let dots = self
+            .vnodes
+            .dots_mut(write.vnode)
             .expect("the vnode was just loaded");
         let (seen, generator) = dots.seen_and_generator();
         if plan.write.increments_counter() {
@@ -428,8 +424,8 @@ impl<W> Replica<W> {
         if read.expired(self.wall_clock.now_ms).next().is_some() {
             read.to_mut().hide_expired(self.wall_clock.now_ms);
         }
-        let dots = self.dots(vnode).expect("the vnode was just loaded");
-        let seen = Union(dots.seen(), self.peer_seen(vnode));
+        let dots = self.vnodes.dots(vnode).expect("the vnode was just loaded");
+        let seen = Union(dots.seen(), self.vnodes.peer_seen(vnode));
         let missing: Vec<Dot> = read
             .live()
             .iter()

@@ -2,12 +2,12 @@
 
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
-use quorate_protocol::{Condition, Rejection, VnodeId};
+use quorate_protocol::{Condition, Rejection};
 
 use crate::replica::Replica;
-use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::corrupt;
+use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::condition::key_changed_rejection;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::{KeyMutation, VnodeWrite, WriteResult};
@@ -74,12 +74,5 @@ impl<W> Replica<W> {
             WriteResult::new(plan, change, view.into())
         });
         Ok(written.collect())
-    }
-
-    /// Makes a vnode take a new actor id for its next dot.
-    pub(crate) fn renew_actor(&mut self, vnode: VnodeId) {
-        if let Some(dots) = self.dots_mut(vnode) {
-            *dots.seen_and_generator().1 = DotGenerator::default();
-        }
     }
 }

@@ -70,7 +70,7 @@ impl<W> Replica<W> {
         change: Change,
         local: Arc<Record>,
     ) -> WriteResult {
-        if self.may(Permission::ServeQuorumReads, vnode) {
+        if self.vnodes.may(Permission::ServeQuorumReads, vnode) {
             return WriteResult::new(plan, change, local);
         }
         let Some(read) = &plan.read else {
@@ -91,7 +91,7 @@ impl<W> Replica<W> {
         read: &Record,
         local: &'a Record,
     ) -> Cow<'a, Record> {
-        let generator = self.generator(vnode);
+        let generator = self.vnodes.generator(vnode);
         let is_confirmed = |value: &Sibling| {
             let dot = value.range.dot;
             generator.has_created(dot)

@@ -36,7 +36,7 @@ pub(crate) enum MergeSource {
     /// are stored.
     Replica,
     /// Like [`MergeSource::Replica`], from the partner in an exchange that this node started. Its
-    /// values are live there, so [`Replica::peer_seen`] does not reject them.
+    /// values are live there, so [`Vnodes::peer_seen`] does not reject them.
     OwnExchange,
     /// Like [`MergeSource::Replica`], but the replica stores nothing, and its clock gets no dots.
     DryRun,
@@ -122,7 +122,7 @@ impl<W> Replica<W> {
     ) -> Result<CommitBarrier, Rejection> {
         self.disk.check_disk()?;
         let incoming = decode_changes(merge)?;
-        let dots = self.dots(merge.vnode);
+        let dots = self.vnodes.dots(merge.vnode);
         if dots.is_some_and(|d| incoming.iter().any(|record| d.has_uncreated_dot(record))) {
             return Err(Rejection::Malformed(
                 "invalid merge: record contains a dot not issued by this replica".to_owned(),
@@ -139,7 +139,8 @@ impl<W> Replica<W> {
             let key_ref = KeyRef::new(merge.vnode, change.bucket, &change.key);
             let merged = match self.header_for_merge(merge, incoming) {
                 Some(header) => self
-                    .dots_with_residual_tombstones(key_ref, incoming)
+                    .vnodes
+                    .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)
                     .and_then(|removed| {
                         self.merge_record(
                             key_ref,
@@ -212,7 +213,9 @@ impl<W> Replica<W> {
     ) -> Result<Record, Rejection> {
         let mut changes = MergeBatch::default();
         let key_ref = KeyRef::new(id, bucket, key);
-        let removed = self.dots_with_residual_tombstones(key_ref, incoming)?;
+        let removed =
+            self.vnodes
+                .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
         let merged = self.merge_record(
             key_ref,
             record.into(),
@@ -232,7 +235,7 @@ impl<W> Replica<W> {
         mut changes: MergeBatch,
         source: MergeSource,
     ) -> CommitBarrier {
-        self.put_dots(id, &mut changes.batch);
+        self.vnodes.put_dots(id, &mut changes.batch);
         // Even if nothing changed, the acknowledgement waits for the last commit, because the
         // record that was already here may not be on disk yet. If the acknowledgement needs a sync,
         // request one.
@@ -265,12 +268,14 @@ impl<W> Replica<W> {
             self.load_record(key_ref.vnode, key_ref.bucket, key_ref.key)?
                 .into()
         };
-        let removed = self.dots_with_residual_tombstones(key_ref, incoming)?;
+        let removed =
+            self.vnodes
+                .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
         self.merge_record(key_ref, record, &removed, incoming, source, changes)
     }
 
     /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
-    /// `already_removed` is the result of [`Replica::dots_with_residual_tombstones`].
+    /// `already_removed` is the result of [`Vnodes::dots_with_residual_tombstones`].
     pub(in crate::replica) fn merge_record(
         &mut self,
         key_ref: KeyRef<'_>,
@@ -304,11 +309,11 @@ impl<W> Replica<W> {
             tombstones.join(already_removed);
             *record = Record::from_parts(record.live().to_vec(), tombstones);
         }
-        let dots = self.dots(id).expect("they were just loaded");
+        let dots = self.vnodes.dots(id).expect("they were just loaded");
         let peer_seen = if source == MergeSource::OwnExchange {
             None
         } else {
-            self.peer_seen(id)
+            self.vnodes.peer_seen(id)
         };
         let seen = &Union(dots.seen(), peer_seen);
         let mut candidate = Cow::Borrowed(incoming);
@@ -385,7 +390,7 @@ impl<W> Replica<W> {
             }
             changes.rows.push(row);
         }
-        let dots = self.dots_mut(id).expect("they were just loaded");
+        let dots = self.vnodes.dots_mut(id).expect("they were just loaded");
         let merged: &Record = if must_wait { &candidate } else { incoming };
         dots.add_merged(merged, &change);
         debug_assert!(
@@ -394,7 +399,7 @@ impl<W> Replica<W> {
         );
         self.queue_missing_value_check(id, bucket, key, &change.already_seen);
         if has_missed_writes {
-            self.record_clock_gaps(id, incoming.tombstones());
+            self.vnodes.record_clock_gaps(id, incoming.tombstones());
         }
         let record = Arc::clone(&shared);
         self.record_cache

@@ -19,11 +19,11 @@ use quorate_ring::NodeId;
 
 use crate::replica::Replica;
 use crate::replica::disk::commits::CommitBarrier;
-use crate::replica::dots::generator::Role;
 use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
+use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::merge::{MergeBatch, MergeSource};
 
@@ -155,7 +155,11 @@ impl<W> Replica<W> {
             let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
             loaded.push((
                 record,
-                self.dots_with_residual_tombstones(key_ref, &change.record)?,
+                self.vnodes.dots_with_residual_tombstones(
+                    self.disk.storage(),
+                    key_ref,
+                    &change.record,
+                )?,
             ));
         }
         let mut changes = MergeBatch::default();

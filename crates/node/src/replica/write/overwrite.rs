@@ -102,11 +102,11 @@ impl<W> Replica<W> {
             return None;
         };
         let value = sole_value(incoming)?;
-        let seen = self.dots(merge.vnode)?.seen();
+        let seen = self.vnodes.dots(merge.vnode)?.seen();
         let mut dots = incoming.live().iter().map(|sibling| sibling.range.dot);
         let is_accepted = value.payload.len() >= self.thresholds.header_value_bytes_min
             && !incoming.tombstones().is_empty()
-            && self.peer_seen(merge.vnode).is_none()
+            && self.vnodes.peer_seen(merge.vnode).is_none()
             && dots.all(|dot| !seen.contains(dot));
         is_accepted.then(|| KeyRef::new(merge.vnode, change.bucket, &change.key))
     }

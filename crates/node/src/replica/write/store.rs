@@ -119,9 +119,11 @@ impl<W> Replica<W> {
             self.notifications.notify_changed(bucket, key);
         }
         if let Some(leaf) = stored.leaf {
-            self.apply_leaf_change(leaf, before.digest(), after.digest());
-            self.update_scrub_hashes(key_ref, before.digest(), after.digest());
-            if let Some(dots) = self.dots_mut(id) {
+            self.vnodes
+                .apply_leaf_change(leaf, before.digest(), after.digest());
+            self.vnodes
+                .update_scrub_hashes(key_ref, before.digest(), after.digest());
+            if let Some(dots) = self.vnodes.dots_mut(id) {
                 dots.increment_change_count();
             }
         }
@@ -146,13 +148,12 @@ impl<W> Replica<W> {
         record: &Record,
         batch: &mut Batch,
     ) -> Result<(), Rejection> {
-        let stored = self.leaf_digest(id, bucket, key)?;
+        let key_ref = KeyRef::new(id, bucket, key);
+        let stored = self.vnodes.leaf_digest(self.disk.storage(), key_ref)?;
         let before = RecordIndexInfo::for_damaged_record(known, record);
         self.put_record(id, bucket, key, &before, record, batch);
-        self.put_leaf(
-            id,
-            bucket,
-            key,
+        self.vnodes.put_leaf(
+            key_ref,
             stored,
             RecordIndexInfo::from_record(record).digest(),
             batch,

@@ -23,7 +23,7 @@
 //! any delayed duplicate.
 //!
 //! The tombstones of a self-contained record are never purged. The same exchanges close the gaps
-//! that they cover in the clock ([`Replica::record_clock_gaps`]).
+//! that they cover in the clock ([`Vnodes::record_clock_gaps`]).
 //!
 //! After a long outage, a replica may have residual tombstones for most of its keys. They are
 //! therefore stored on disk, and only the union of their counters is kept in memory.
@@ -32,12 +32,13 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use quorate_causal::{DotSet, DotView as _, PagedDotSet, Record};
-use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
+use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, Storage, StorageError};
 
-use crate::replica::Replica;
+use crate::replica::disk::Disk;
 use crate::replica::rows::{KeyRef, OwnedKey, prefetch, residual, unreadable};
+use crate::replica::vnodes::Vnodes;
 
 /// The maximum number of keys that are trimmed at a time.
 const TRIM_BATCH_MAX: usize = 128;
@@ -94,11 +95,14 @@ struct ResidualSyncState {
     seen_twice: DotSet,
 }
 
-impl<W> Replica<W> {
+impl Vnodes {
     /// Counts the residual tombstones on the disk, and collects their counters.
-    pub(in crate::replica) fn load_residual_tombstones(&mut self) -> Result<(), StorageError> {
-        let vnodes = &mut self.vnodes;
-        let visited = residual::visit(self.disk.storage(), &residual::all(), |(id, ..), dots| {
+    pub(super) fn load_residual_tombstones(
+        &mut self,
+        storage: &dyn Storage,
+    ) -> Result<(), StorageError> {
+        let vnodes = &mut self.by_id;
+        let visited = residual::visit(storage, &residual::all(), |(id, ..), dots| {
             vnodes.entry(id).or_default().residual.add(&dots, true);
             ControlFlow::Continue(())
         });
@@ -107,18 +111,19 @@ impl<W> Replica<W> {
 
     /// Returns `None` in the common case that the vnode has no residual tombstones.
     pub(crate) fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstoneState> {
-        let residual = &self.vnodes.get(&vnode)?.residual;
+        let residual = &self.by_id.get(&vnode)?.residual;
         (residual.keys > 0).then_some(residual)
     }
 
     /// Whether any vnode has residual tombstones.
     pub(crate) fn has_residual_tombstones(&self) -> bool {
-        self.vnodes.values().any(|vnode| vnode.residual.keys > 0)
+        self.by_id.values().any(|vnode| vnode.residual.keys > 0)
     }
 
     /// The residual tombstones of this key.
-    pub(crate) fn key_residual_tombstones(
+    pub(in crate::replica) fn key_residual_tombstones(
         &self,
+        storage: &dyn Storage,
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
@@ -126,13 +131,14 @@ impl<W> Replica<W> {
         if self.residual(vnode).is_none() {
             return Ok(DotSet::new());
         }
-        residual::get(self.storage(), KeyRef::new(vnode, bucket, key))
+        residual::get(storage, KeyRef::new(vnode, bucket, key))
     }
 
     /// Returns the live dots of `incoming` that are covered by residual tombstones. Merge them
     /// before `incoming`, which would otherwise resurrect deleted values.
-    pub(crate) fn dots_with_residual_tombstones(
+    pub(in crate::replica) fn dots_with_residual_tombstones(
         &self,
+        storage: &dyn Storage,
         KeyRef { vnode, bucket, key }: KeyRef<'_>,
         incoming: &Record,
     ) -> Result<DotSet, Rejection> {
@@ -142,7 +148,7 @@ impl<W> Replica<W> {
             return Ok(DotSet::new());
         }
         let residual = self
-            .key_residual_tombstones(vnode, bucket, key)
+            .key_residual_tombstones(storage, vnode, bucket, key)
             .map_err(|e| unreadable(&e))?;
         let live = incoming.live().iter().map(|s| s.range.dot);
         Ok(live.filter(|dot| residual.contains(*dot)).collect())
@@ -151,6 +157,7 @@ impl<W> Replica<W> {
     /// Stores the `unseen` part of tombstones that are being purged.
     pub(in crate::replica) fn keep_residual_tombstones(
         &mut self,
+        storage: &dyn Storage,
         key_ref: KeyRef<'_>,
         unseen: &DotSet,
         batch: &mut Batch,
@@ -158,13 +165,12 @@ impl<W> Replica<W> {
         if unseen.is_empty() {
             return Ok(());
         }
-        let mut dots = self.key_residual_tombstones(key_ref.vnode, key_ref.bucket, key_ref.key)?;
+        let mut dots =
+            self.key_residual_tombstones(storage, key_ref.vnode, key_ref.bucket, key_ref.key)?;
         let is_new_key = dots.is_empty();
         if dots.join(unseen) {
             residual::put(key_ref, &dots, batch);
-            self.vnode_state(key_ref.vnode)
-                .residual
-                .add(unseen, is_new_key);
+            self.state(key_ref.vnode).residual.add(unseen, is_new_key);
         }
         Ok(())
     }
@@ -177,7 +183,7 @@ impl<W> Replica<W> {
         if !holes.is_empty() {
             // Do not restart a running comparison, or reordered writes to a hot key could starve
             // it.
-            let residual = &mut self.vnode_state(vnode).residual;
+            let residual = &mut self.state(vnode).residual;
             residual.counters.join(&holes);
             residual.counters.take_changed();
             residual.comparison.get_or_insert_default();
@@ -187,88 +193,15 @@ impl<W> Replica<W> {
     /// Whether this vnode has residual tombstones that it has yet to compare with `other` in an
     /// exchange.
     pub(crate) fn needs_residual_comparison(&self, vnode: VnodeId, other: NodeId) -> bool {
-        let vnode = self.vnodes.get(&vnode);
+        let vnode = self.by_id.get(&vnode);
         let comparison = vnode.and_then(|vnode| vnode.residual.comparison.as_ref());
         comparison.is_some_and(|comparison| !comparison.equal_to.contains(&other))
-    }
-
-    /// Records a completed exchange with the replica `other`, after which this vnode has all of
-    /// that replica's live values. `theirs` holds the dots that `other` had seen.
-    ///
-    /// After exchanges with all `others`, adopts the residual counters that at least two of them
-    /// have seen (or one, if there is only one). A single replica is not enough, because it may
-    /// have lost the value silently. Requiring all replicas is too strict, because a whole region
-    /// may have missed the writes.
-    pub(crate) fn record_completed_exchange(
-        &mut self,
-        id: VnodeId,
-        other: NodeId,
-        theirs: &DotSet,
-        others: &[NodeId],
-    ) -> Result<(), Rejection> {
-        let residual = &mut self.vnode_state(id).residual;
-        let Some(mut comparison) = residual.comparison.take() else {
-            return Ok(());
-        };
-        if others.contains(&other) && comparison.equal_to.insert(other) {
-            let seen = residual.counters.intersect_with(theirs);
-            comparison
-                .seen_twice
-                .join(&comparison.seen_once.intersection(&seen));
-            comparison.seen_once.join(&seen);
-        }
-        if !others.iter().all(|node| comparison.equal_to.contains(node)) {
-            residual.comparison = Some(comparison);
-            return Ok(());
-        }
-        residual.clear_counters_if_done();
-        match others {
-            [_] => self.adopt(id, &comparison.seen_once),
-            _ => self.adopt(id, &comparison.seen_twice),
-        }
     }
 
     /// The rows that the next [`Replica::trim_residual_tombstones`] reads.
     pub(crate) fn trim_prefetch_targets(&self) -> PrefetchTarget {
         let bounds = residual::all().resumed_at(self.trimmed.as_deref());
         residual::prefetch_targets(bounds, TRIM_BATCH_MAX)
-    }
-
-    /// Deletes the residual tombstones whose counters this replica has since seen, and those of
-    /// keys for which `is_obsolete` is true. Each call checks one page of keys, resuming after the
-    /// previous one. Returns true if it changed any rows and more keys remain.
-    pub(crate) fn trim_residual_tombstones(
-        &mut self,
-        is_obsolete: impl Fn(&OwnedKey) -> bool,
-    ) -> bool {
-        let bounds = residual::all().resumed_at(self.trimmed.take().as_deref());
-        let Ok(page) = residual::page(self.storage(), &bounds, TRIM_BATCH_MAX) else {
-            return false;
-        };
-        let mut batch = Batch::new();
-        for (owned_key, dots) in page.rows {
-            // Skip a vnode whose data is being deleted, or whose dot clock cannot be read now.
-            if self.residual(owned_key.0).is_none() {
-                continue;
-            }
-            let Ok(vnode) = self.vnode(owned_key.0) else {
-                continue;
-            };
-            let unseen = vnode.seen().uncovered(&dots);
-            let key = KeyRef::new(owned_key.0, owned_key.1, &owned_key.2);
-            if unseen.is_empty() || is_obsolete(&owned_key) {
-                self.vnode_state(owned_key.0).residual.remove_key();
-                residual::delete(key, &mut batch);
-            } else if unseen != dots {
-                residual::put(key, &unseen, &mut batch);
-            }
-        }
-        self.trimmed = page.next;
-        if batch.is_empty() {
-            return false;
-        }
-        self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        self.trimmed.is_some()
     }
 
     /// The rows that [`Replica::scan_all_tombstones`] reads.
@@ -289,35 +222,78 @@ impl<W> Replica<W> {
         first.into_iter().chain([indexed]).collect()
     }
 
-    /// Returns the tombstones of up to `count` keys for a replica that adopts this vnode's clock,
-    /// and the resume position if more remain. Residual tombstones come last, because ordinary ones
-    /// may become residual during the scan.
-    pub(crate) fn scan_all_tombstones(
+    /// Records a completed exchange with the replica `other`, after which this vnode has all of
+    /// that replica's live values. `theirs` holds the dots that `other` had seen.
+    ///
+    /// After exchanges with all `others`, adopts the residual counters that at least two of them
+    /// have seen (or one, if there is only one). A single replica is not enough, because it may
+    /// have lost the value silently. Requiring all replicas is too strict, because a whole region
+    /// may have missed the writes.
+    pub(in crate::replica) fn record_completed_exchange<W>(
         &mut self,
-        vnode: VnodeId,
-        from: Option<Vec<u8>>,
-        count: usize,
-    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
-        let (mut found, from) = match from {
-            Some(from) if residual::contains_position(vnode, &from) => (Vec::new(), Some(from)),
-            from => match self.scan_tombstones(vnode, from, count)? {
-                (found, None) if self.residual(vnode).is_some() => (found, None),
-                page => return Ok(page),
-            },
+        disk: &mut Disk<W>,
+        id: VnodeId,
+        other: NodeId,
+        theirs: &DotSet,
+        others: &[NodeId],
+    ) -> Result<(), Rejection> {
+        let residual = &mut self.state(id).residual;
+        let Some(mut comparison) = residual.comparison.take() else {
+            return Ok(());
         };
-        let bounds = residual::vnode_bounds(vnode).resumed_at(from.as_deref());
-        let page = residual::page(self.storage(), &bounds, count - found.len())
-            .map_err(|e| unreadable(&e))?;
-        found.extend(
-            page.rows
-                .into_iter()
-                .map(|((_, bucket, key), dots)| KeyTombstones {
-                    bucket,
-                    key,
-                    dots: dots.encode(),
-                    expired: false,
-                }),
-        );
-        Ok((found, page.next))
+        if others.contains(&other) && comparison.equal_to.insert(other) {
+            let seen = residual.counters.intersect_with(theirs);
+            comparison
+                .seen_twice
+                .join(&comparison.seen_once.intersection(&seen));
+            comparison.seen_once.join(&seen);
+        }
+        if !others.iter().all(|node| comparison.equal_to.contains(node)) {
+            residual.comparison = Some(comparison);
+            return Ok(());
+        }
+        residual.clear_counters_if_done();
+        match others {
+            [_] => self.adopt(disk, id, &comparison.seen_once),
+            _ => self.adopt(disk, id, &comparison.seen_twice),
+        }
+    }
+
+    /// Deletes the residual tombstones whose counters this replica has since seen, and those of
+    /// keys for which `is_obsolete` is true. Each call checks one page of keys, resuming after the
+    /// previous one. Returns true if it changed any rows and more keys remain.
+    pub(in crate::replica) fn trim_residual_tombstones<W>(
+        &mut self,
+        disk: &mut Disk<W>,
+        is_obsolete: impl Fn(&OwnedKey) -> bool,
+    ) -> bool {
+        let bounds = residual::all().resumed_at(self.trimmed.take().as_deref());
+        let Ok(page) = residual::page(disk.storage(), &bounds, TRIM_BATCH_MAX) else {
+            return false;
+        };
+        let mut batch = Batch::new();
+        for (owned_key, dots) in page.rows {
+            // Skip a vnode whose data is being deleted, or whose dot clock cannot be read now.
+            if self.residual(owned_key.0).is_none() {
+                continue;
+            }
+            let Ok(vnode) = self.load(disk, owned_key.0) else {
+                continue;
+            };
+            let unseen = vnode.seen().uncovered(&dots);
+            let key = KeyRef::new(owned_key.0, owned_key.1, &owned_key.2);
+            if unseen.is_empty() || is_obsolete(&owned_key) {
+                self.state(owned_key.0).residual.remove_key();
+                residual::delete(key, &mut batch);
+            } else if unseen != dots {
+                residual::put(key, &unseen, &mut batch);
+            }
+        }
+        self.trimmed = page.next;
+        if batch.is_empty() {
+            return false;
+        }
+        disk.commit_numbered(batch, DurabilityLevel::Written);
+        self.trimmed.is_some()
     }
 }

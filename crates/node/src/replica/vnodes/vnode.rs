@@ -2,16 +2,12 @@
 
 use quorate_causal::DotSet;
 
-use crate::replica::deletion::residual_tombstones::ResidualTombstoneState;
-use crate::replica::dots::VnodeDots;
-use crate::replica::merkle::hashes::{TreeHashBuilder, VnodeHashes};
-use crate::replica::merkle::sizes::PartitionSize;
+use crate::replica::vnodes::dots::VnodeDots;
+use crate::replica::vnodes::hashes::{TreeHashBuilder, VnodeHashes};
+use crate::replica::vnodes::residual::ResidualTombstoneState;
+use crate::replica::vnodes::sizes::PartitionSize;
 
-/// A replica's in-memory state for one vnode. Two work queues live in [`Replica`] instead, because
-/// background jobs poll them after every input: the vnodes with tombstones, and the missing-value
-/// checks.
-///
-/// [`Replica`]: crate::replica::Replica
+/// A replica's in-memory state for one vnode.
 #[derive(Debug, Default)]
 pub(super) struct Vnode {
     pub(super) dots: DotsLoadState,
@@ -27,9 +23,9 @@ pub(super) struct Vnode {
     pub(super) size: Option<PartitionSize>,
     pub(super) residual: ResidualTombstoneState,
     /// The dots that the exchange partner had seen when the exchange began. Set only for a
-    /// recovering or bootstrapping vnode. See [`Replica::peer_seen`].
+    /// recovering or bootstrapping vnode. See [`Vnodes::peer_seen`].
     ///
-    /// [`Replica::peer_seen`]: crate::replica::Replica::peer_seen
+    /// [`Vnodes::peer_seen`]: super::Vnodes::peer_seen
     pub(super) peer_seen: Option<DotSet>,
 }
 

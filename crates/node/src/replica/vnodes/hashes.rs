@@ -12,15 +12,16 @@
 use std::ops::ControlFlow;
 
 use quorate_causal::Digest;
-use quorate_merkle::{HashSum, Tree, leaf, position};
-use quorate_protocol::{BucketId, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
-use rand::Rng as _;
+use quorate_merkle::{Range, Tree, leaf, position};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
+use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, Storage, StorageError};
+use rand::Rng;
 
 use crate::cluster::buckets::is_internal_bucket;
-use crate::replica::Replica;
+use crate::replica::disk::Disk;
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::meta;
+use crate::replica::rows::{KeyRef, meta, unreadable};
+use crate::replica::vnodes::Vnodes;
 
 /// A subtree gets another level of hash sums once it has this many times `Limits::slice_units`
 /// leaves. By default, that is 2,048 keys, so the sums take at most 16 bits per key.
@@ -138,10 +139,10 @@ impl TreeHashBuilder {
     }
 }
 
-impl<W> Replica<W> {
+impl Vnodes {
     /// Returns a vnode's tree hashes, if they are loaded.
     pub(crate) fn hashes(&self, id: VnodeId) -> Option<&TreeHashes> {
-        self.vnodes.get(&id)?.hashes.current()
+        self.by_id.get(&id)?.hashes.current()
     }
 
     /// Updates a vnode's tree hashes for a change to one of its leaves.
@@ -157,7 +158,7 @@ impl<W> Replica<W> {
             before,
             after,
         };
-        let hashes = &mut self.vnode_state(changed.at.vnode).hashes;
+        let hashes = &mut self.state(changed.at.vnode).hashes;
         if let Some(current) = &mut hashes.current {
             current.apply(&change);
         }
@@ -169,30 +170,17 @@ impl<W> Replica<W> {
     /// Whether [`Replica::load_hashes`] has work to do. A vnode that is being scrubbed is left to
     /// the scrub, which runs at a lower rate.
     pub(crate) fn needs_hash_load(&self, id: VnodeId, units: usize) -> bool {
-        let vnode = self.vnodes.get(&id);
+        let vnode = self.by_id.get(&id);
         vnode.is_none_or(|vnode| {
             let is_scrubbed = vnode.record_hashes.is_some() && vnode.hashes.current.is_some();
             !is_scrubbed && vnode.hashes.needs_loading(units)
         })
     }
 
-    /// Returns a vnode's root hash. If the tree is not loaded yet, reads the next `units` leaves,
-    /// and returns `None` if more remain.
-    pub(crate) fn load_root(
-        &mut self,
-        id: VnodeId,
-        units: usize,
-    ) -> Result<Option<HashSum>, StorageError> {
-        if self.hashes(id).is_none() {
-            self.load_hashes(id, units)?;
-        }
-        Ok(self.hashes(id).map(|hashes| hashes.tree.root()))
-    }
-
     /// The rows that the next [`Replica::load_hashes`] reads.
     pub(crate) fn hash_prefetch_targets(&self, id: VnodeId, units: usize) -> PrefetchTarget {
         let loading = self
-            .vnodes
+            .by_id
             .get(&id)
             .and_then(|vnode| vnode.hashes.loading.as_ref());
         let from = loading.and_then(|loading| loading.next.as_deref());
@@ -211,8 +199,13 @@ impl<W> Replica<W> {
     }
 
     /// Adds the next `units` leaves to the tree that is being loaded. Returns whether more remain.
-    pub(crate) fn load_hashes(&mut self, id: VnodeId, units: usize) -> Result<bool, StorageError> {
-        let state = &mut self.vnodes.entry(id).or_default().hashes;
+    pub(in crate::replica) fn load_hashes(
+        &mut self,
+        storage: &dyn Storage,
+        id: VnodeId,
+        units: usize,
+    ) -> Result<bool, StorageError> {
+        let state = &mut self.by_id.entry(id).or_default().hashes;
         if !state.needs_loading(units) {
             return Ok(false);
         }
@@ -222,7 +215,7 @@ impl<W> Replica<W> {
             .unwrap_or_else(|| TreeHashBuilder::for_vnode(id));
         let bounds = leaves::vnode_bounds(id).resumed_at(loading.next.take().as_deref());
         let mut remaining = units.max(1);
-        let visited = leaves::visit(self.disk.storage(), &bounds, |row, digest| {
+        let visited = leaves::visit(storage, &bounds, |row, digest| {
             if remaining == 0 {
                 loading.next = Some(row.to_vec());
                 return ControlFlow::Break(());
@@ -241,11 +234,7 @@ impl<W> Replica<W> {
         if let Err(error) = visited {
             // It is unknown which leaves were added, so the next call starts over.
             state.reload(id);
-            return if self.repair_leaf(id, &error) {
-                Ok(true)
-            } else {
-                Err(error)
-            };
+            return Err(error);
         }
         if loading.next.is_some() {
             state.loading = Some(loading);
@@ -258,14 +247,19 @@ impl<W> Replica<W> {
     }
 
     /// Persists the tree hashes of these vnodes. No commit may follow until the next start.
-    pub(crate) fn store_hashes(&mut self, vnodes: &[VnodeId]) {
-        if self.disk.disk_failure().is_some() || self.disk.is_full() {
+    pub(in crate::replica) fn store_hashes<W>(
+        &mut self,
+        disk: &mut Disk<W>,
+        rng: &mut impl Rng,
+        vnodes: &[VnodeId],
+    ) {
+        if disk.disk_failure().is_some() || disk.is_full() {
             return;
         }
-        let nonce: [u8; 16] = self.rng.random();
+        let nonce: [u8; 16] = rng.random();
         for id in vnodes {
             // Skip trees that are being recomputed, because they may be wrong.
-            let state = self.vnodes.get(id).map(|vnode| &vnode.hashes);
+            let state = self.by_id.get(id).map(|vnode| &vnode.hashes);
             let Some(VnodeHashes {
                 current: Some(hashes),
                 loading: None,
@@ -276,33 +270,95 @@ impl<W> Replica<W> {
             let encoded = [&hashes.own_keys.to_be_bytes()[..], &hashes.tree.encode()].concat();
             let mut batch = Batch::new();
             meta::put_hashes(*id, &nonce, &encoded, &mut batch);
-            self.disk.commit_unchecked(batch, DurabilityLevel::Written);
+            disk.commit_unchecked(batch, DurabilityLevel::Written);
         }
         let mut batch = Batch::new();
         meta::put_hashes_nonce(&nonce, &mut batch);
-        self.disk.commit_unchecked(batch, DurabilityLevel::Written);
+        disk.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
     /// Loads the persisted tree hashes of these vnodes, if they are valid. Call this before any
     /// other commit. Unreadable trees are recomputed from their leaves later.
-    pub(crate) fn load_stored_hashes(&mut self, vnodes: &[VnodeId]) {
-        let nonce = meta::hashes_nonce(self.storage());
+    pub(in crate::replica) fn load_stored_hashes<W>(
+        &mut self,
+        disk: &mut Disk<W>,
+        vnodes: &[VnodeId],
+    ) {
+        let nonce = meta::hashes_nonce(disk.storage());
         if matches!(nonce, Ok(None)) {
             return;
         }
         let mut batch = Batch::new();
         meta::delete_hashes_nonce(&mut batch);
-        self.disk.commit_unchecked(batch, DurabilityLevel::Written);
+        disk.commit_unchecked(batch, DurabilityLevel::Written);
         let Ok(Some(nonce)) = nonce else { return };
         for id in vnodes {
-            let hashes = meta::hashes(self.storage(), *id, &nonce).and_then(|encoded| {
+            let hashes = meta::hashes(disk.storage(), *id, &nonce).and_then(|encoded| {
                 let (own_keys, tree) = encoded.split_first_chunk()?;
                 Some(TreeHashes {
                     tree: Tree::decode(tree)?,
                     own_keys: u64::from_be_bytes(*own_keys),
                 })
             });
-            self.vnode_state(*id).hashes.current = hashes;
+            self.state(*id).hashes.current = hashes;
+        }
+    }
+
+    /// Returns a key's leaf digest, if any. A corrupt leaf counts as missing, and triggers a
+    /// recomputation of the in-memory tree, which may be wrong.
+    pub(in crate::replica) fn leaf_digest(
+        &mut self,
+        storage: &dyn Storage,
+        key_ref: KeyRef<'_>,
+    ) -> Result<Option<Digest>, Rejection> {
+        match leaves::get(storage, Leaf::for_key(key_ref)) {
+            Err(StorageError::Corrupt { .. }) => {
+                self.state(key_ref.vnode).hashes.reload(key_ref.vnode);
+                Ok(None)
+            }
+            stored => stored.map_err(|e| unreadable(&e)),
+        }
+    }
+
+    /// Replaces a key's leaf, both in `batch` and in the in-memory tree.
+    pub(in crate::replica) fn put_leaf(
+        &mut self,
+        key_ref: KeyRef<'_>,
+        before: Option<Digest>,
+        after: Option<Digest>,
+        batch: &mut Batch,
+    ) {
+        let changed = Leaf::for_key(key_ref);
+        self.apply_leaf_change(changed, before, after);
+        leaves::put(changed, after, batch);
+    }
+
+    /// False if the vnode certainly has no Merkle leaves.
+    pub(in crate::replica) fn may_have_leaves(&self, id: VnodeId) -> bool {
+        self.by_id.contains_key(&id) && self.hashes(id).is_none_or(|hashes| !hashes.tree.is_empty())
+    }
+
+    /// Removes a leaf from the in-memory Merkle tree. `digest` is `None` if the leaf is unreadable.
+    pub(in crate::replica) fn note_deleted_leaf(&mut self, leaf: Leaf<'_>, digest: Option<Digest>) {
+        let id = leaf.at.vnode;
+        if !self.by_id.contains_key(&id) {
+            return;
+        }
+        if digest.is_none() {
+            return self.state(id).hashes.reload(id);
+        }
+        self.apply_leaf_change(leaf, digest, None);
+        self.update_scrub_hashes(leaf.at, digest, None);
+    }
+
+    /// Estimates how many leaves a replica of this vnode must read to hash a range's children.
+    pub(crate) fn leaves_to_read(&self, id: VnodeId, range: Range) -> u64 {
+        match self.hashes(id) {
+            Some(TreeHashes { tree, .. }) if tree.cached_range_hashes(range).is_none() => {
+                let bits = 8 * u32::from(range.depth());
+                tree.count().checked_shr(bits).unwrap_or(0)
+            }
+            _ => 0,
         }
     }
 }

@@ -12,9 +12,9 @@ use quorate_causal::{Dot, DotSet, DotView, MergeOutcome, PagedDotSet, Record, Un
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Storage, StorageError};
 
-use crate::replica::dots::generator::DotGenerator;
 use crate::replica::rows::DotKind;
 use crate::replica::rows::dot_pages::{self, CorruptPage};
+use crate::replica::vnodes::dots::generator::DotGenerator;
 
 /// The dots whose values a vnode rejects if they arrive again: its clock, and the adopted dots.
 pub(crate) type SeenDots<'a> = Union<&'a PagedDotSet, &'a PagedDotSet>;
