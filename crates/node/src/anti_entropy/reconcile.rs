@@ -142,8 +142,12 @@ impl AntiEntropy {
                 if !is_complete {
                     let rejected = rejected_values(&local, &remote);
                     exchange.must_repeat |= !rejected.is_empty();
-                    cx.replica
-                        .queue_missing_value_check(vnode, sent.bucket, &sent.key, &rejected);
+                    cx.replica.damage.queue_missing_value_check(
+                        vnode,
+                        sent.bucket,
+                        &sent.key,
+                        &rejected,
+                    );
                 }
             }
             exchange.must_send.remove(&bucket_key);

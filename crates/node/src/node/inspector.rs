@@ -244,16 +244,16 @@ impl Inspector<'_> {
                 self.membership.cleanups()
             ));
         }
-        if self.cx.replica.queued_check_count() > 0 {
+        if self.cx.replica.damage.queued_check_count() > 0 {
             pending.push(format!(
                 "consistency check pending for {} keys",
-                self.cx.replica.queued_check_count()
+                self.cx.replica.damage.queued_check_count()
             ));
         }
-        if self.cx.replica.corrupt_key_count() > 0 {
+        if self.cx.replica.damage.corrupt_key_count() > 0 {
             pending.push(format!(
                 "repair pending for {} corrupt keys",
-                self.cx.replica.corrupt_key_count()
+                self.cx.replica.damage.corrupt_key_count()
             ));
         }
         let incomplete = self.incomplete_vnodes();

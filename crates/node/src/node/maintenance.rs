@@ -491,7 +491,7 @@ impl Node {
     /// Reports the corrupt records that were found, and the tree entries that were repaired without
     /// the other replicas.
     pub(crate) fn report_corruption(&mut self) {
-        while let Some(corruption) = self.cx.replica.next_corruption() {
+        while let Some(corruption) = self.cx.replica.damage.next_corruption() {
             self.report_corrupt_key(&corruption);
         }
     }

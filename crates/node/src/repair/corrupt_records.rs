@@ -115,7 +115,7 @@ impl RecordRepairTask {
 impl Worker for RecordRepairer {
     /// When the next repair may begin.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let has_pending = cx.replica.corrupt_key_count() > self.in_progress.len() as u64;
+        let has_pending = cx.replica.damage.corrupt_key_count() > self.in_progress.len() as u64;
         has_pending.then_some(self.next_at)
     }
 

@@ -100,14 +100,14 @@ impl Worker for MissingValueChecker {
     /// concurrency limit allows one.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let can_begin =
-            cx.replica.queued_check_count() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
+            cx.replica.damage.queued_check_count() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
         can_begin.then_some(Time::default())
     }
 
     /// Starts missing-value checks.
     fn step(&mut self, cx: &mut NodeContext) {
         while self.in_progress.len() < IN_FLIGHT_MAX {
-            let Some((owned_key, dots)) = cx.replica.pop_queued_check() else {
+            let Some((owned_key, dots)) = cx.replica.damage.pop_queued_check() else {
                 break;
             };
             let (vnode, bucket, key) = owned_key.clone();
@@ -116,6 +116,7 @@ impl Worker for MissingValueChecker {
             }
             let dots: Vec<Dot> = dots.into_iter().collect();
             cx.replica
+                .damage
                 .watch_removals(KeyRef::new(vnode, bucket, &key), &dots);
             let wire_dots = dots.iter().map(|dot| (dot.actor.0, dot.counter)).collect();
             let request = DotStatusRequest {
@@ -179,7 +180,7 @@ impl MissingValueChecker {
         check: &MissingValueCheck,
     ) {
         let (vnode, bucket, key) = owned_key;
-        let removal_arrived = cx.replica.unwatch_removals(*vnode, *bucket, key);
+        let removal_arrived = cx.replica.damage.unwatch_removals(*vnode, *bucket, key);
         if !cx.is_replica(*vnode) {
             return; // Another node holds the vnode now.
         }

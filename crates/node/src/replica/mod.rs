@@ -10,6 +10,7 @@
 //! `docs/architecture.md` lists the submodules. Jobs that process many records run in time slices.
 
 pub(crate) mod acceptor;
+mod damage;
 pub(crate) mod deletion;
 pub(crate) mod disk;
 #[cfg(fuzzing)]
@@ -29,7 +30,7 @@ pub(crate) mod units;
 pub(crate) mod vnodes;
 pub(crate) mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
@@ -41,6 +42,7 @@ use rand_chacha::ChaCha12Rng;
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
 use crate::replica::acceptor::Acceptor;
+use crate::replica::damage::Damage;
 use crate::replica::deletion::expired_data::GracePeriodEstimate;
 use crate::replica::deletion::expiry::SweepCursor;
 use crate::replica::disk::Disk;
@@ -50,7 +52,7 @@ use crate::replica::read::empty_ranges::EmptyRangeCache;
 use crate::replica::record_cache::RecordCache;
 use crate::replica::rows::hints::HintUsage;
 use crate::replica::rows::records::RowThresholds;
-use crate::replica::rows::{KeyRef, corrupt_marks, records, tombstone_index};
+use crate::replica::rows::{KeyRef, records, tombstone_index};
 use crate::replica::vnodes::Vnodes;
 use crate::replica::vnodes::dots::VnodeDots;
 use crate::small_map::SmallMap;
@@ -66,29 +68,14 @@ pub(crate) use write::{VnodeWrite, WriteResult};
 pub(crate) struct Replica<W> {
     pub(crate) disk: Disk<W>,
     pub(crate) vnodes: Vnodes,
+    pub(crate) damage: Damage,
     /// The Paxos acceptors of the linearizable vnodes.
     acceptors: BTreeMap<VnodeId, Acceptor>,
     /// Vnodes that may have tombstones to garbage-collect.
     vnodes_with_tombstones: BTreeSet<VnodeId>,
-    /// The keys with a running missing-value check, by storage key, with the dots of the missing
-    /// values. An entry is removed when a removal for its key arrives (rule R3).
-    removal_watches: BTreeMap<Bytes, Vec<Dot>>,
-    /// An upper bound for the number of keys that are marked as corrupt or lost (rule R18). The
-    /// marks themselves are only on disk.
-    corrupt_keys: u64,
-    /// The corrupt records and Merkle leaves that have been found but not yet reported.
-    corruption_found: VecDeque<Corruption>,
     /// The net growth in keys without a TTL since startup, per bucket.
     non_expiring: BTreeMap<BucketId, i64>,
     large_counters: LargeCounters,
-    /// The dots of values that this replica rejected as already seen. A missing-value check decides
-    /// whether they were deleted or lost (rule R3), and ignores vnodes that this node no longer
-    /// holds.
-    awaiting_check: BTreeMap<OwnedKey, BTreeSet<Dot>>,
-    /// The dots of values that recent missing-value checks found to be deleted. A record that was
-    /// deferred for such a check is resent later. This set lets it merge without a second wait,
-    /// even if the tombstones were purged in between. The check itself still runs again.
-    found_deleted: BTreeSet<Dot>,
     rng: ChaCha12Rng,
     carried_tombstone_bytes_max: usize,
     thresholds: RowThresholds,
@@ -116,20 +103,16 @@ impl<W> Replica<W> {
         limits: &Limits,
     ) -> Result<Self, StorageError> {
         let disk = Disk::new(storage, limits.disk_backlog_bytes_max, &mut rng)?;
-        let corrupt_keys = corrupt_marks::count(disk.storage())?;
+        let damage = Damage::new(disk.storage())?;
         let vnodes = Vnodes::new(disk.storage(), limits.clock_page_bytes)?;
         Ok(Replica {
+            damage,
             vnodes,
             disk,
             acceptors: BTreeMap::new(),
             vnodes_with_tombstones: BTreeSet::new(),
-            removal_watches: BTreeMap::new(),
-            corrupt_keys,
-            corruption_found: VecDeque::new(),
             non_expiring: BTreeMap::new(),
             large_counters: LargeCounters::new(limits.totals_bytes_max),
-            awaiting_check: BTreeMap::new(),
-            found_deleted: BTreeSet::new(),
             rng,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
             thresholds: RowThresholds {

@@ -50,7 +50,7 @@ impl<W> Replica<W> {
         }
         let is_repaired = matches!(self.correct_leaf(id, bucket, key, &record), Ok(true));
         if is_repaired {
-            self.corruption_found.push_back(Corruption {
+            self.damage.report(Corruption {
                 at: (id, bucket, Bytes::copy_from_slice(key)),
                 kind: CorruptionKind::RewrittenLeaf,
             });
@@ -83,7 +83,7 @@ impl<W> Replica<W> {
             Box::new(AcceptorReport {
                 row,
                 is_intact: self.is_intact(request.vnode) == Ok(true)
-                    && self.corrupt_key_count() == 0,
+                    && self.damage.corrupt_key_count() == 0,
             })
         });
         let root = MaintenanceReply::Root(sum.0, seen, acceptor);

@@ -5,8 +5,6 @@
 //! [`Replica::restore_lost_values`], or through [`Replica::repair_record`] if its key was marked as
 //! corrupt.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use quorate_causal::{Actor, Dot, DotSet, DotView as _, Record, Sibling, Union};
 use quorate_protocol::{
@@ -18,16 +16,9 @@ use quorate_storage::{Batch, DurabilityLevel};
 use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::rows::records::RecordIndexInfo;
-use crate::replica::rows::{KeyRef, OwnedKey, encoded, unreadable};
+use crate::replica::rows::{KeyRef, encoded, unreadable};
 use crate::replica::session::live_dots;
 use crate::replica::write::merge::MergeSource;
-
-/// The maximum number of keys that wait for a missing-value check.
-const AWAITING_CHECK_MAX: usize = 1024;
-
-/// The maximum number of deleted values that are remembered after their checks. On overflow, all
-/// are forgotten, and checked again if they arrive again.
-const FOUND_DELETED_MAX: usize = 16 * 1024;
 
 impl<W> Replica<W> {
     /// Like [`Vnodes::check`], but also rejects a key whose record is corrupt.
@@ -238,10 +229,7 @@ impl<W> Replica<W> {
     /// check. Merging the tombstone is not enough, because that adds only the last counter of each
     /// interval.
     pub(crate) fn add_removed_to_clock(&mut self, vnode: VnodeId, removed: &[Dot]) {
-        if self.found_deleted.len() >= FOUND_DELETED_MAX {
-            self.found_deleted.clear();
-        }
-        self.found_deleted.extend(removed);
+        self.damage.remember_deleted(removed);
         let mut batch = Batch::new();
         if let Some(dots) = self.vnodes.dots_mut(vnode) {
             dots.add_to_clock(removed.iter().copied());
@@ -250,38 +238,6 @@ impl<W> Replica<W> {
         if !batch.is_empty() {
             self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
-    }
-
-    /// Starts watching a key for removals. Call this before querying other replicas about its
-    /// missing values. If a removal arrives in the meantime, their replies must not be used to
-    /// restore a value (rule R3).
-    pub(crate) fn watch_removals(&mut self, key_ref: KeyRef<'_>, missing: &[Dot]) {
-        self.removal_watches
-            .insert(key_ref.row().into(), missing.to_vec());
-    }
-
-    /// Checks whether an incoming record removes a value of a watched key. A record with tombstones
-    /// counts as a removal, unless it also contains all the missing values. Without this exception,
-    /// every duplicate of a self-contained record would cancel the restoration of its value.
-    pub(crate) fn check_removal_watch(&mut self, row: &Bytes, incoming: &Record) {
-        if !incoming.tombstones().is_empty()
-            && let Some(missing) = self.removal_watches.get(row)
-            && missing.iter().any(|dot| incoming.find(*dot).is_none())
-        {
-            self.removal_watches.remove(row);
-        }
-    }
-
-    /// Stops watching a key. Returns whether a removal has arrived since
-    /// [`Replica::watch_removals`].
-    pub(crate) fn unwatch_removals(
-        &mut self,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-    ) -> bool {
-        let row = KeyRef::new(vnode, bucket, key).row();
-        self.removal_watches.remove(row.as_slice()).is_none()
     }
 
     /// Restores values that this replica has lost. `alive` contains the dots that a missing-value
@@ -351,37 +307,6 @@ impl<W> Replica<W> {
         self.disk
             .mark_row_unwritten(KeyRef::new(vnode, bucket, key).row().into());
         Ok(true)
-    }
-
-    /// Queues rejected values for a missing-value check. If the queue is full, they are left for
-    /// the next exchange to find again.
-    ///
-    /// A value that was found deleted is checked again, because its removal may have failed.
-    pub(crate) fn queue_missing_value_check(
-        &mut self,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-        dots: &[Dot],
-    ) {
-        if dots.is_empty() || self.awaiting_check.len() >= AWAITING_CHECK_MAX {
-            return;
-        }
-        let owned_key = (vnode, bucket, Bytes::copy_from_slice(key));
-        self.awaiting_check
-            .entry(owned_key)
-            .or_default()
-            .extend(dots);
-    }
-
-    /// How many keys wait for a missing-value check.
-    pub(crate) fn queued_check_count(&self) -> usize {
-        self.awaiting_check.len()
-    }
-
-    /// Takes the next key whose missing values are to be checked.
-    pub(crate) fn pop_queued_check(&mut self) -> Option<(OwnedKey, BTreeSet<Dot>)> {
-        self.awaiting_check.pop_first()
     }
 
     /// See [`Vnodes::adopt`].

@@ -438,7 +438,8 @@ impl<W> Replica<W> {
         if missing.is_empty() {
             return Ok(());
         }
-        self.queue_missing_value_check(vnode, plan.bucket, &plan.key, &missing);
+        self.damage
+            .queue_missing_value_check(vnode, plan.bucket, &plan.key, &missing);
         Err(Rejection::Recovering(
             "consistency check in progress for this key".to_owned(),
         ))

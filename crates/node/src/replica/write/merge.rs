@@ -289,7 +289,7 @@ impl<W> Replica<W> {
         let bucket = key_ref.bucket;
         let key = key_ref.key;
         let row = Bytes::from(key_ref.row());
-        self.check_removal_watch(&row, incoming);
+        self.damage.check_removal_watch(&row, incoming);
         let LoadedRecord {
             record: mut shared,
             large,
@@ -318,7 +318,7 @@ impl<W> Replica<W> {
         let seen = &Union(dots.seen(), peer_seen);
         let mut candidate = Cow::Borrowed(incoming);
         let mut to_check = values_blocking_merge(record, &candidate, seen);
-        to_check.retain(|value| !self.found_deleted.contains(&value.range.dot));
+        to_check.retain(|value| !self.damage.was_found_deleted(value.range.dot));
         let must_wait = !to_check.is_empty();
         if must_wait {
             // Merge nothing now. `admit` rejects these values, and they are queued for a check. The
@@ -356,14 +356,15 @@ impl<W> Replica<W> {
         let has_unknown = change
             .already_seen
             .iter()
-            .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
+            .any(|dot| !dots.clock().contains(*dot) && !self.damage.was_found_deleted(*dot));
         let changed = !already_removed.is_empty() || !is_same;
         let has_missed_writes =
             incoming.is_self_contained() && has_unseen_tombstone_end(incoming, seen);
         if source == MergeSource::DryRun {
             // Queue the rejected values for a check even in a dry run. Otherwise the bootstrapping
             // peer would repeat its exchange for as long as this replica rejects them.
-            self.queue_missing_value_check(id, bucket, key, &change.already_seen);
+            self.damage
+                .queue_missing_value_check(id, bucket, key, &change.already_seen);
             return Ok(MergeResult {
                 record: shared,
                 awaits_check: must_wait || has_unknown,
@@ -397,7 +398,8 @@ impl<W> Replica<W> {
             dots.clock().uncovered(&live_dots(record)).is_empty(),
             "the clock contains all live dots"
         );
-        self.queue_missing_value_check(id, bucket, key, &change.already_seen);
+        self.damage
+            .queue_missing_value_check(id, bucket, key, &change.already_seen);
         if has_missed_writes {
             self.vnodes.record_clock_gaps(id, incoming.tombstones());
         }
