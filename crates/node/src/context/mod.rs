@@ -296,7 +296,7 @@ impl NodeContext {
     /// Finishes processing the input, and moves the output buffer back into `out`.
     pub(crate) fn end_input(&mut self, out: &mut Vec<Output>) {
         self.replica.disk.timestamp_commits(self.now);
-        self.replica.report_changes(&mut self.out);
+        self.replica.records.report_changes(&mut self.out);
         std::mem::swap(&mut self.out, out);
     }
 

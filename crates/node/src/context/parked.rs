@@ -153,7 +153,7 @@ impl NodeContext {
         }
         let rows = rows();
         let ticket = if is_prefetched {
-            let targets = self.replica.request_targets(&rows, shortcut());
+            let targets = self.replica.records.request_targets(&rows, shortcut());
             self.replica.disk.prefetch(targets, Priority::Request)
         } else {
             None

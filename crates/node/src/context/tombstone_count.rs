@@ -21,6 +21,7 @@ impl TombstoneCount {
             // still have to skip their delete markers.
             rest: cx
                 .replica
+                .records
                 .vnodes_with_tombstones()
                 .iter()
                 .copied()

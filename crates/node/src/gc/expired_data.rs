@@ -60,7 +60,7 @@ struct ConfirmationRound {
 
 impl Worker for ExpiredDataGc {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let may_have_work = !cx.replica.vnodes_with_tombstones().is_empty();
+        let may_have_work = !cx.replica.records.vnodes_with_tombstones().is_empty();
         (self.round.is_none() && may_have_work && !self.prefetch.is_waiting()).then_some(self.due)
     }
 
@@ -197,6 +197,7 @@ impl ExpiredDataGc {
         let is_needed = cx.buckets.buckets_confirming_expiry().next().is_some();
         self.position = cx
             .replica
+            .records
             .vnodes_with_tombstones()
             .iter()
             .copied()

@@ -52,10 +52,17 @@ impl Worker for Sweeper {
             expired_up_to_ms,
         } = self.clock;
         let targets = || {
-            let mut targets =
-                vec![replica.sweep_prefetch_targets(expired_up_to_ms, limits.slice_units)];
+            let mut targets = vec![
+                replica
+                    .records
+                    .sweep_prefetch_targets(expired_up_to_ms, limits.slice_units),
+            ];
             if !buckets.is_empty() {
-                targets.push(replica.measure_prefetch_targets(now_ms, kept_ms, buckets.clone()));
+                targets.push(replica.records.measure_prefetch_targets(
+                    now_ms,
+                    kept_ms,
+                    buckets.clone(),
+                ));
             }
             targets
         };

@@ -119,7 +119,7 @@ pub(crate) struct TombstoneGc {
 impl Worker for TombstoneGc {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let next = cx.scheduler.rate_limited_until(WorkClass::TombstoneGc);
-        let due = if cx.replica.vnodes_with_tombstones().len() == self.passes.len() {
+        let due = if cx.replica.records.vnodes_with_tombstones().len() == self.passes.len() {
             next.max(self.due)
         } else {
             next
@@ -139,7 +139,7 @@ impl Worker for TombstoneGc {
     /// Begins the next round.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        let vnodes = cx.replica.vnodes_with_tombstones();
+        let vnodes = cx.replica.records.vnodes_with_tombstones();
         // Walk both sorted lists together (a merge join), because a lookup for each of thousands of
         // vnodes would cost more than the GC round itself.
         let mut rest = vnodes.iter().peekable();

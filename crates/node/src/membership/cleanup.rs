@@ -46,7 +46,7 @@ impl Membership {
                 }
             }
         }
-        let mut expiries = Some(cx.replica.new_expiry_index_deletion());
+        let mut expiries = Some(cx.replica.records.new_expiry_index_deletion());
         for vnode in self.stored_vnodes(cx) {
             // Keep the data if this node may have the only copy. That is the case if the keyspace's
             // replicas are unknown because no bucket uses it, or if the live layouts have no

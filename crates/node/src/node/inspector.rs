@@ -134,7 +134,7 @@ impl Inspector<'_> {
     /// The storage key, the encoded head row and the record of each entry in the record cache. An
     /// entry is outdated if its head differs from the stored one.
     pub fn cached_records(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &Record)> {
-        self.cx.replica.cached_records()
+        self.cx.replica.records.cached_records()
     }
 
     /// The hints that this node holds for a key, as one encoded record. `None` if there are none.

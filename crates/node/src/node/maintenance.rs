@@ -527,7 +527,7 @@ impl Node {
 
     /// Reports how many expired values were deleted.
     pub(crate) fn report_expired(&mut self) {
-        for _ in 0..self.cx.replica.take_expired_dropped() {
+        for _ in 0..self.cx.replica.records.take_expired_dropped() {
             self.cx.emit(Event::ExpiredDropped);
         }
     }

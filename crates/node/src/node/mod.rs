@@ -357,7 +357,7 @@ impl Node {
     /// Sets the buckets whose changes are reported as [`Output::Changed`], replacing the previous
     /// set.
     pub fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
-        self.cx.replica.listen_to(buckets);
+        self.cx.replica.records.listen_to(buckets);
     }
 
     /// Submits all batches committed since the last call to the disk thread. The driver calls this

@@ -198,7 +198,7 @@ impl Node {
     /// Returns the size and counters of the cache for large collections.
     #[must_use]
     pub fn record_cache_stats(&self) -> RecordCacheStats {
-        self.cx.replica.record_cache_stats()
+        self.cx.replica.records.record_cache_stats()
     }
 
     /// The storage of this node, for the driver's statistics and for tests.
@@ -290,7 +290,7 @@ impl Node {
     /// The number of vnodes with tombstones awaiting garbage collection.
     #[must_use]
     pub fn vnodes_with_tombstones(&self) -> usize {
-        self.cx.replica.vnodes_with_tombstones().len()
+        self.cx.replica.records.vnodes_with_tombstones().len()
     }
 
     /// The number of vnodes that are recovering from state loss, excluding bootstrapping vnodes.
@@ -326,6 +326,7 @@ impl Node {
     pub(crate) fn large_counters(&self) -> Vec<LargeCounterKeys> {
         self.cx
             .replica
+            .records
             .large_counters()
             .iter()
             .filter_map(|(id, keys)| {
@@ -341,7 +342,7 @@ impl Node {
         self.cx.buckets.buckets_confirming_expiry().next()?;
         let (blocked_bytes, nodes) = self.expired_data.blocked_backlog(&self.cx);
         let space = ExpiredDataUsage {
-            grace_period_bytes: self.cx.replica.grace_period_bytes(),
+            grace_period_bytes: self.cx.replica.records.grace_period_bytes(),
             blocked_bytes,
             waits_for: nodes.into_iter().map(|n| self.cx.name_of(n)).collect(),
         };
@@ -354,6 +355,7 @@ impl Node {
         let (bucket, keys) = self
             .cx
             .replica
+            .records
             .non_expiring_growth()
             .filter(|(bucket, keys)| {
                 **keys > 0

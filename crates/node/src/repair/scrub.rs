@@ -250,7 +250,9 @@ impl ScrubPass {
             };
             let info = RecordIndexInfo::from_record(record);
             let key_ref = KeyRef::new(vnode, bucket, &key);
-            cx.replica.track_counter_size(key_ref, &info, Some(record));
+            cx.replica
+                .records
+                .track_counter_size(key_ref, &info, Some(record));
             let digest = info.digest();
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));

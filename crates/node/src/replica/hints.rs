@@ -255,7 +255,7 @@ impl<W> Replica<W> {
                 Ok(None) => {}
                 Ok(Some(row)) => {
                     changed.push(row);
-                    self.notifications.notify_changed(bucket, key);
+                    self.records.notify_changed(bucket, key);
                 }
                 Err(rejection) => {
                     match usage_before {

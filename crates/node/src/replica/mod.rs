@@ -17,12 +17,11 @@ pub(crate) mod disk;
 pub mod fuzzing;
 mod head;
 mod hints;
-mod large_counters;
+mod load;
 pub(crate) mod loader;
 pub(crate) mod merkle;
-pub(crate) mod notifications;
 pub(crate) mod read;
-mod record_cache;
+mod records;
 pub(crate) mod recovery;
 pub(crate) mod rows;
 pub(crate) mod session;
@@ -30,11 +29,10 @@ pub(crate) mod units;
 pub(crate) mod vnodes;
 pub(crate) mod write;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
-use quorate_protocol::{BucketId, Rejection, VnodeId};
+use quorate_causal::{Dot, DotSet, DotView as _};
+use quorate_protocol::{Rejection, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
@@ -43,16 +41,9 @@ use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
 use crate::replica::acceptor::Acceptor;
 use crate::replica::damage::Damage;
-use crate::replica::deletion::expired_data::GracePeriodEstimate;
-use crate::replica::deletion::expiry::SweepCursor;
 use crate::replica::disk::Disk;
-use crate::replica::large_counters::LargeCounters;
-use crate::replica::notifications::ChangeNotifier;
-use crate::replica::read::empty_ranges::EmptyRangeCache;
-use crate::replica::record_cache::RecordCache;
+use crate::replica::records::Records;
 use crate::replica::rows::hints::HintUsage;
-use crate::replica::rows::records::RowThresholds;
-use crate::replica::rows::{KeyRef, records, tombstone_index};
 use crate::replica::vnodes::Vnodes;
 use crate::replica::vnodes::dots::VnodeDots;
 use crate::small_map::SmallMap;
@@ -69,27 +60,15 @@ pub(crate) struct Replica<W> {
     pub(crate) disk: Disk<W>,
     pub(crate) vnodes: Vnodes,
     pub(crate) damage: Damage,
+    pub(crate) records: Records,
     /// The Paxos acceptors of the linearizable vnodes.
     acceptors: BTreeMap<VnodeId, Acceptor>,
-    /// Vnodes that may have tombstones to garbage-collect.
-    vnodes_with_tombstones: BTreeSet<VnodeId>,
-    /// The net growth in keys without a TTL since startup, per bucket.
-    non_expiring: BTreeMap<BucketId, i64>,
-    large_counters: LargeCounters,
     rng: ChaCha12Rng,
     carried_tombstone_bytes_max: usize,
-    thresholds: RowThresholds,
-    record_cache: RecordCache,
-    dot_cache: DotCache,
     /// The wall-clock time of the input being processed.
     wall_clock: WallClock,
-    /// The position of the expiry sweep.
-    sweep: SweepCursor,
-    in_grace_period: GracePeriodEstimate,
     /// The number and size of the hints for each target.
     hints: SmallMap<NodeId, HintUsage>,
-    empty_ranges: EmptyRangeCache,
-    notifications: ChangeNotifier,
 }
 
 impl<W> Replica<W> {
@@ -108,25 +87,13 @@ impl<W> Replica<W> {
         Ok(Replica {
             damage,
             vnodes,
+            records: Records::new(limits),
             disk,
             acceptors: BTreeMap::new(),
-            vnodes_with_tombstones: BTreeSet::new(),
-            non_expiring: BTreeMap::new(),
-            large_counters: LargeCounters::new(limits.totals_bytes_max),
             rng,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
-            thresholds: RowThresholds {
-                header_value_bytes_min: limits.header_value_bytes_min,
-                snapshot_items_min: limits.snapshot_items_min,
-            },
-            record_cache: RecordCache::new(limits.record_cache_bytes),
-            dot_cache: DotCache::new(limits.dot_cache_bytes),
             wall_clock: WallClock::default(),
-            sweep: SweepCursor::default(),
-            in_grace_period: GracePeriodEstimate::default(),
             hints: SmallMap::new(),
-            empty_ranges: EmptyRangeCache::default(),
-            notifications: ChangeNotifier::default(),
         })
     }
 
@@ -148,29 +115,11 @@ impl<W> Replica<W> {
         self.wall_clock = wall_clock;
     }
 
-    /// Returns a key's record, or `None` if it is absent or unreadable. Unlike
-    /// [`Replica::load_record`], this has no side effects.
-    pub(crate) fn stored_record(
-        &self,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-    ) -> Option<Record> {
-        let stored = records::get(self.storage(), KeyRef::new(vnode, bucket, key));
-        stored.ok().filter(|record| !record.is_empty())
-    }
-
-    /// The keys whose counter totals are near their size limit.
-    pub(crate) fn large_counters(&self) -> &LargeCounters {
-        &self.large_counters
-    }
-
     /// Removes everything about a vnode from memory, because this node no longer holds it.
     pub(crate) fn forget_vnode(&mut self, vnode: VnodeId) {
         self.vnodes.forget(vnode);
         self.acceptors.remove(&vnode);
-        self.large_counters.forget_vnode(vnode);
-        self.vnodes_with_tombstones.remove(&vnode);
+        self.records.forget_vnode(vnode);
     }
 
     /// The vnodes that may have gained rows since startup, and those with an acceptor row.
@@ -196,46 +145,6 @@ impl<W> Replica<W> {
     ) -> bool {
         let vnode = self.vnodes.load_unchecked(self.disk.storage(), id);
         vnode.is_ok_and(|vnode| dots.any(|dot| vnode.clock().contains(dot)))
-    }
-
-    /// Loads the record of a key, and the state of its vnode. If the record is corrupt, this marks
-    /// the key as corrupt.
-    pub(crate) fn load_record(
-        &mut self,
-        id: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-    ) -> Result<Record, Rejection> {
-        self.vnode(id)?;
-        let key_ref = KeyRef::new(id, bucket, key);
-        let stored = records::get(self.storage(), key_ref);
-        self.check_loaded(key_ref, stored.as_ref())?;
-        stored
-    }
-
-    /// Checks the result of loading a record: marks the key if the record is corrupt, and restores
-    /// its tombstone index row if that was lost.
-    fn check_loaded(
-        &mut self,
-        key_ref: KeyRef<'_>,
-        loaded: Result<&Record, &Rejection>,
-    ) -> Result<(), Rejection> {
-        if let Err(Rejection::Corrupt(_)) = loaded {
-            let key = Bytes::copy_from_slice(key_ref.key);
-            self.mark_corrupt(
-                key_ref.vnode,
-                key_ref.bucket,
-                &key,
-                CorruptionKind::UnreadableRecord,
-            );
-        }
-        if loaded.is_ok_and(Record::needs_purge)
-            && tombstone_index::is_lost(self.storage(), key_ref)?
-        {
-            // Garbage collection can only find the tombstones through this row.
-            self.rewrite_tombstone_row(key_ref);
-        }
-        Ok(())
     }
 
     /// Returns a vnode's dots, loading them on first use.

@@ -345,7 +345,7 @@ fn speculative_replies(cx: &mut NodeContext, read: &ReadState) -> Option<Specula
             )
         }
         ReadPurpose::FreshnessCheck(_) => Some(SpeculativeReplies {
-            digest: cx.replica.cached_digest(key)?,
+            digest: cx.replica.records.cached_digest(key)?,
             result: Ok(Bytes::new()),
         }),
         ReadPurpose::Response

@@ -95,7 +95,7 @@ impl BucketPurgeJob {
             keyspace,
         });
         let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
-        with_tombstones.retain(|vnode| replica.vnodes_with_tombstones.contains(vnode));
+        with_tombstones.retain(|vnode| replica.records.vnodes_with_tombstones().contains(vnode));
         let with_leaves =
             vnodes.filter(|vnode| keyspaces.len() > 1 && replica.vnodes.may_have_leaves(*vnode));
         self.records
@@ -123,10 +123,7 @@ impl BucketPurgeJob {
         } else if !self.find_hints(replica.storage(), limits.slice_units, &mut hints)? {
             // After corruption, keep the purge marker so that the next start retries.
             self.corruption.take().map_or(Ok(()), Err)?;
-            replica
-                .non_expiring
-                .retain(|id, _| !self.dropped.contains(id));
-            replica.large_counters.forget_buckets(&self.dropped);
+            replica.records.forget_buckets(&self.dropped);
             meta::delete_bucket_purge(self.dropped.end, &mut batch);
             is_finished = true;
         }
@@ -182,7 +179,8 @@ impl BucketPurgeJob {
         }
         if std::mem::take(&mut self.has_deleted_range) || self.is_resumed {
             if self.indexes.is_empty() {
-                self.indexes.push(replica.new_expiry_index_deletion());
+                self.indexes
+                    .push(replica.records.new_expiry_index_deletion());
             }
             self.indexes.push(IndexDeletion::for_leaves(partition));
         }
@@ -275,7 +273,7 @@ impl<W> Replica<W> {
             partition,
             keyspace,
         }) {
-            if self.vnodes_with_tombstones.contains(&vnode) {
+            if self.records.vnodes_with_tombstones().contains(&vnode) {
                 let key_ref = KeyRef::new(vnode, deleted.bucket, &deleted.key);
                 tombstone_index::delete_if_present(self.storage(), key_ref, batch);
             }

@@ -15,11 +15,10 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
-use quorate_protocol::{BucketId, Rejection};
-use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
+use quorate_protocol::Rejection;
+use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::rows::expiry_index::{self, position_for_expiry};
 use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{skip_corrupt, tombstone_index};
@@ -74,51 +73,7 @@ fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
     is_smaller.then(|| Record::from_parts(live, record.tombstones().clone()))
 }
 
-/// The sweep's position in the expiry index.
-#[derive(Debug, Default)]
-pub(crate) struct SweepCursor {
-    /// The position at which the sweep resumes, so that it need not skip all deleted rows again.
-    /// Only the rows of unreadable records remain before this position.
-    from: Vec<u8>,
-    /// The number of keys whose expired values were deleted since it was last reported.
-    pub(super) dropped: u64,
-}
-
-impl SweepCursor {
-    /// Rewinds the cursor if one of these newly stored expiry times precedes it, which can happen
-    /// after the clock was set back.
-    pub(crate) fn rewind_for_expiries(&mut self, expiries: &[u64]) {
-        if let Some(first) = expiries.iter().min()
-            && position_for_expiry(*first)[..] < self.from[..]
-        {
-            self.from = position_for_expiry(*first).to_vec();
-        }
-    }
-}
-
 impl<W> Replica<W> {
-    /// The number of keys whose expired values were deleted since the last call.
-    pub(crate) fn take_expired_dropped(&mut self) -> u64 {
-        std::mem::take(&mut self.sweep.dropped)
-    }
-
-    /// Returns the net growth in keys without a TTL since startup, per bucket.
-    pub(crate) fn non_expiring_growth(&self) -> impl Iterator<Item = (&BucketId, &i64)> {
-        self.non_expiring.iter()
-    }
-
-    /// Returns a bulk delete over the unswept part of the expiry index.
-    pub(crate) fn new_expiry_index_deletion(&self) -> IndexDeletion {
-        IndexDeletion::for_expiry_index(self.sweep.from.clone())
-    }
-
-    /// The rows that [`Replica::sweep_expired_values`] reads with the same arguments, unless the
-    /// cursor is rewound first.
-    pub(crate) fn sweep_prefetch_targets(&self, up_to_ms: u64, units: usize) -> PrefetchTarget {
-        let bounds = expiry_index::bounds(self.sweep.from.clone(), up_to_ms.saturating_add(1));
-        expiry_index::targets_with_records(bounds, units)
-    }
-
     /// Queues the values that expired by `up_to_ms` for garbage collection. Does about `units`
     /// units of work, and processes at least one index row. Returns whether there may be more.
     pub(crate) fn sweep_expired_values(&mut self, up_to_ms: u64, units: usize) -> bool {
@@ -130,11 +85,11 @@ impl<W> Replica<W> {
             .check_disk()
             .and_then(|()| self.disk.check_backlog())
             .is_ok();
-        if expired_up_to_ms == 0 || !is_disk_ready || self.sweep.from[..] >= to[..] {
+        if expired_up_to_ms == 0 || !is_disk_ready || *self.records.sweep_position() >= to[..] {
             return false;
         }
         let rows_max = (units / SEEK_UNITS).max(1);
-        let from = &self.sweep.from;
+        let from = self.records.sweep_position();
         let mut rows = Vec::new();
         let visited = expiry_index::visit(self.storage(), from, &to, |row, keyspace| {
             rows.push((
@@ -155,7 +110,8 @@ impl<W> Replica<W> {
                 let Some(next) = self.first_readable_expiry(to) else {
                     return false;
                 };
-                self.sweep.from = position_for_expiry(next).to_vec();
+                self.records
+                    .set_sweep_position(position_for_expiry(next).to_vec());
                 return true;
             }
             // If the index cannot be read now, the next sweep tries again.
@@ -209,7 +165,7 @@ impl<W> Replica<W> {
                     );
                 }
                 if !expired(&record, expired_up_to_ms).is_empty() {
-                    self.vnodes_with_tombstones.insert(key_ref.vnode);
+                    self.records.queue_for_gc(key_ref.vnode);
                     tombstone_index::put_unmarked(key_ref, &mut batch);
                 }
                 seen.insert(record_row);
@@ -217,7 +173,7 @@ impl<W> Replica<W> {
             // Delete the row even if its value was removed in another way.
             expiry_index::delete(row.clone(), &mut batch);
         }
-        self.sweep.from = next;
+        self.records.set_sweep_position(next);
         if !batch.is_empty() {
             self.disk.commit_numbered(batch, DurabilityLevel::Written);
         }
@@ -227,7 +183,7 @@ impl<W> Replica<W> {
     /// Binary-searches for the end of the corrupt rows at the sweep's position. Returns the first
     /// readable expiry time in milliseconds, capped at `to`, or `None` on a transient read error.
     fn first_readable_expiry(&self, to: u64) -> Option<u64> {
-        let from = expiry_index::parse_expiry_time(&self.sweep.from);
+        let from = expiry_index::parse_expiry_time(self.records.sweep_position());
         let mut corrupt = from.unwrap_or(0);
         let mut readable = to;
         while readable - corrupt > 1 {

@@ -189,7 +189,9 @@ impl<W> Replica<W> {
         let had_any = if entry.expired {
             let expired = expiry::expired(record, expired_up_to_ms).intersection(&removed);
             record.drop_values(&expired);
-            self.sweep.dropped += u64::from(!expired.is_empty());
+            if !expired.is_empty() {
+                self.records.count_expired_dropped();
+            }
             !expired.is_empty()
         } else {
             let had_any = record.purge(&removed);
@@ -211,19 +213,6 @@ impl<W> Replica<W> {
             tombstone_index::put_unmarked(key_ref, batch);
         }
         Ok(had_any)
-    }
-
-    /// Finds the vnodes that have tombstones to garbage-collect, with one seek per vnode.
-    pub(crate) fn load_vnodes_with_tombstones(
-        &mut self,
-        local_vnodes: Vec<VnodeId>,
-    ) -> Result<(), StorageError> {
-        if !tombstone_index::find_vnodes(self.disk.storage(), &mut self.vnodes_with_tombstones)? {
-            // Assume that every vnode has tombstones. Garbage collection later removes the vnodes
-            // that have none from this set.
-            self.vnodes_with_tombstones.extend(local_vnodes);
-        }
-        Ok(())
     }
 
     /// Writes a GC mark to the tombstone index row of each key. A mark consists of `epoch`, a flag
@@ -260,11 +249,6 @@ impl<W> Replica<W> {
         Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
     }
 
-    /// The vnodes that may have tombstones to garbage-collect.
-    pub(crate) fn vnodes_with_tombstones(&self) -> &BTreeSet<VnodeId> {
-        &self.vnodes_with_tombstones
-    }
-
     /// Counts the keys with tombstones in a vnode, up to `limit`.
     pub(crate) fn count_tombstone_keys(
         &self,
@@ -280,7 +264,7 @@ impl<W> Replica<W> {
     }
 
     /// Returns the next keys to garbage-collect (see [`Replica::scan_marked_tombstones`]). If the
-    /// vnode has none, removes it from [`Replica::vnodes_with_tombstones`] and returns `None`.
+    /// vnode has none, removes it from [`Records::vnodes_with_tombstones`] and returns `None`.
     pub(crate) fn next_gc_page(
         &mut self,
         vnode: VnodeId,
@@ -291,7 +275,7 @@ impl<W> Replica<W> {
         let is_first = from.is_none();
         let page = self.scan_marked_tombstones(vnode, from, count, expired_first)?;
         if is_first && page.keys.is_empty() && page.next.is_none() {
-            self.vnodes_with_tombstones.remove(&vnode);
+            self.records.dequeue_from_gc(vnode);
             return Ok(None);
         }
         Ok(Some(page))
@@ -360,7 +344,7 @@ impl<W> Replica<W> {
             if dots.is_empty() {
                 let mut batch = Batch::new();
                 let expiries = tombstone_index::delete(key_ref, &record, &mut batch);
-                self.sweep.rewind_for_expiries(&expiries);
+                self.records.rewind_sweep(&expiries);
                 self.disk.commit_numbered(batch, DurabilityLevel::Written);
                 continue;
             }
@@ -383,7 +367,7 @@ impl<W> Replica<W> {
     pub(in crate::replica) fn rewrite_tombstone_row(&mut self, key_ref: KeyRef<'_>) {
         let mut batch = Batch::new();
         tombstone_index::put_unmarked(key_ref, &mut batch);
-        self.vnodes_with_tombstones.insert(key_ref.vnode);
+        self.records.queue_for_gc(key_ref.vnode);
         self.disk.commit_numbered(batch, DurabilityLevel::Written);
     }
 
@@ -449,6 +433,15 @@ impl<W> Replica<W> {
     ) -> bool {
         self.vnodes
             .trim_residual_tombstones(&mut self.disk, is_obsolete)
+    }
+
+    /// See [`Records::load_vnodes_with_tombstones`].
+    pub(crate) fn load_vnodes_with_tombstones(
+        &mut self,
+        local_vnodes: Vec<VnodeId>,
+    ) -> Result<(), StorageError> {
+        self.records
+            .load_vnodes_with_tombstones(self.disk.storage(), local_vnodes)
     }
 }
 

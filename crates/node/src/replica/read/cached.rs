@@ -25,12 +25,15 @@ impl<W> Replica<W> {
     pub(super) fn read_through_cache(&mut self, key_ref: KeyRef<'_>) -> Result<Bytes, Rejection> {
         let row = key_ref.row();
         let stored = records::get_bytes(self.storage(), &row)?.unwrap_or_default();
-        let loaded = self.take_or_decode(&row, &stored)?;
+        let loaded = self
+            .records
+            .cache_mut()
+            .take_or_decode(self.disk.storage(), &row, &stored)?;
         if !snapshots::is_head(&stored) {
             return Ok(stored);
         }
         let encoded = self.disk.count_as_read(loaded.record.encode());
-        self.record_cache.insert(key_ref, loaded);
+        self.records.cache_mut().insert(key_ref, loaded);
         Ok(encoded)
     }
 
@@ -47,10 +50,10 @@ impl<W> Replica<W> {
         bytes_max: usize,
         check_size: impl FnOnce(usize) -> Result<(), Rejection>,
     ) -> Option<SpeculativeReplies> {
-        if self.record_cache.is_empty() {
+        if self.records.cache().is_empty() {
             return None;
         }
-        let mut loaded = self.record_cache.take(&key_ref.row())?;
+        let mut loaded = self.records.cache_mut().take(&key_ref.row())?;
         let record = &*loaded.record;
         let large = loaded.large.as_mut()?;
         let digest = large.info.digest()?;
@@ -58,13 +61,12 @@ impl<W> Replica<W> {
         let indexed = large
             .index
             .run_reads(rules, record, commands, now_ms, bytes_max);
-        let replies = self
-            .record_cache
-            .count_operation(indexed)
-            .or_else(|| rules.run_reads(record, commands, now_ms, bytes_max).ok())?;
+        self.records.cache_mut().count_operation(indexed.is_some());
+        let replies =
+            indexed.or_else(|| rules.run_reads(record, commands, now_ms, bytes_max).ok())?;
         let record_bytes = snapshots::total_bytes(&large.head)
             + 2 * Reply::BYTES * (record.live().len() + commands.len());
-        self.record_cache.insert(key_ref, loaded);
+        self.records.cache_mut().insert(key_ref, loaded);
         let reply_bytes = replies.iter().map(Reply::size).sum();
         let result = match check_size(reply_bytes) {
             Ok(()) if reply_bytes > record_bytes => return None,
@@ -73,16 +75,15 @@ impl<W> Replica<W> {
         Some(SpeculativeReplies { digest, result })
     }
 
-    /// Returns the digest of a cached record, which may be outdated.
-    pub(crate) fn cached_digest(&self, key_ref: KeyRef<'_>) -> Option<Digest> {
-        self.record_cache.peek(&key_ref.row())?.info.digest()
-    }
-
     /// Whether a key has a cached large record into which a write was merged recently.
     pub(crate) fn is_large_and_changing(&self, key_ref: KeyRef<'_>) -> bool {
-        !self.record_cache.is_empty()
-            && self.record_cache.peek(&key_ref.row()).is_some_and(|large| {
-                large.merged_ms.abs_diff(self.wall_clock.now_ms) < RECENT_MERGE_MS
-            })
+        !self.records.cache().is_empty()
+            && self
+                .records
+                .cache()
+                .peek(&key_ref.row())
+                .is_some_and(|large| {
+                    large.merged_ms.abs_diff(self.wall_clock.now_ms) < RECENT_MERGE_MS
+                })
     }
 }

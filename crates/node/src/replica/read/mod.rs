@@ -3,7 +3,6 @@
 
 pub(crate) mod bulk;
 pub(crate) mod cached;
-pub(crate) mod empty_ranges;
 pub(crate) mod scan;
 
 use bytes::Bytes;

@@ -33,7 +33,7 @@ use quorate_storage::{PrefetchTarget, RowRange, Storage};
 
 use crate::kinds::rules_of;
 use crate::replica::Replica;
-use crate::replica::read::empty_ranges::RECORDS_MIN;
+use crate::replica::records::empty_ranges::RECORDS_MIN;
 use crate::replica::rows::records::{self, BucketRecordRange};
 use crate::replica::rows::{
     Bounds, KeyRef, decode, prefetch, record_decode_error, snapshots, unreadable,
@@ -417,7 +417,8 @@ impl ScanJob {
             let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
             let range = self.remaining_range(cursor);
             let rows = replica
-                .empty_ranges
+                .records
+                .empty_ranges()
                 .skip(range.rows(&bucket), range.reverse);
             let mut budget = cursor.left.clone();
             let mut units = units.max(1);
@@ -510,13 +511,9 @@ impl ScanJob {
     ) -> Result<bool, Rejection> {
         let vnode = self.vnode(cursor.partition);
         let changes = replica.vnodes.change_count(vnode);
-        let Replica {
-            disk,
-            empty_ranges,
-            wall_clock,
-            ..
-        } = replica;
-        let storage = disk.storage();
+        let now_ms = replica.wall_clock.now_ms;
+        let storage = replica.disk.storage();
+        let empty_ranges = replica.records.empty_ranges_mut();
         let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
         let range = self.remaining_range(cursor);
         let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
@@ -545,7 +542,7 @@ impl ScanJob {
             let mut is_listed = false;
             if Record::has_values(record) {
                 found_empty.extend(run.end(&range, Some(key)));
-                match self.rules.digest(record, wall_clock.now_ms) {
+                match self.rules.digest(record, now_ms) {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
                         is_listed = true;

@@ -44,7 +44,8 @@ impl<W> Replica<W> {
         key: &Bytes,
         kind: CorruptionKind,
     ) -> bool {
-        self.record_cache
+        self.records
+            .cache_mut()
             .take(&KeyRef::new(vnode, bucket, key).row());
         if self.disk.disk_failure().is_some() || self.is_corrupt(vnode, bucket, key) == Ok(true) {
             return false;

@@ -146,7 +146,7 @@ impl Vnodes {
     }
 
     /// Updates a vnode's tree hashes for a change to one of its leaves.
-    pub(in crate::replica) fn apply_leaf_change(
+    fn apply_leaf_change(
         &mut self,
         changed: Leaf<'_>,
         before: Option<Digest>,
@@ -359,6 +359,21 @@ impl Vnodes {
                 tree.count().checked_shr(bits).unwrap_or(0)
             }
             _ => 0,
+        }
+    }
+
+    /// Updates a vnode's tree hashes, scrub and change count, after a key's live values have
+    /// changed.
+    pub(in crate::replica) fn on_values_changed(
+        &mut self,
+        leaf: Leaf<'_>,
+        before: Option<Digest>,
+        after: Option<Digest>,
+    ) {
+        self.apply_leaf_change(leaf, before, after);
+        self.update_scrub_hashes(leaf.at, before, after);
+        if let Some(dots) = self.dots_mut(leaf.at.vnode) {
+            dots.increment_change_count();
         }
     }
 }

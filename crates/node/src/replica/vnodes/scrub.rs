@@ -51,7 +51,7 @@ impl Vnodes {
     }
 
     /// Updates a running scrub after a record's live values have changed.
-    pub(in crate::replica) fn update_scrub_hashes(
+    pub(super) fn update_scrub_hashes(
         &mut self,
         key_ref: KeyRef<'_>,
         before: Option<Digest>,

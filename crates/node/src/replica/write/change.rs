@@ -15,7 +15,7 @@ use rand::Rng as _;
 
 use crate::permissions::Permission;
 use crate::replica::Replica;
-use crate::replica::record_cache::LoadedRecord;
+use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
 use crate::replica::vnodes::dots::generator::Role;
@@ -218,9 +218,9 @@ impl<W> Replica<W> {
             let Some(dot) = *last_dot else { continue };
             let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
             if needs_dot_ranges(&loaded.record, role) {
-                self.dot_cache.insert(&row, dot);
+                self.records.dot_cache_mut().insert(&row, dot);
             } else {
-                self.dot_cache.update(&row, dot);
+                self.records.dot_cache_mut().update(&row, dot);
             }
         }
     }
@@ -271,7 +271,8 @@ impl<W> Replica<W> {
             if let Some(large) = &large {
                 let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
                 let rejected = change.is_err().then_some(&**record);
-                self.track_counter_size(key_ref, &large.info, rejected);
+                self.records
+                    .track_counter_size(key_ref, &large.info, rejected);
             }
             let (mut change, last_dot) =
                 change.map_err(|rejection| key.add_key_to_rejection(rejection, is_single_key))?;
@@ -385,7 +386,7 @@ impl<W> Replica<W> {
             // Extend only the write's first dot to a range. Each later dot directly follows another
             // dot of the same key.
             if last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
-                self.dot_cache.range(&row, dot)
+                self.records.dot_cache_mut().range(&row, dot)
             } else {
                 DotRange::single(dot)
             }
@@ -396,12 +397,15 @@ impl<W> Replica<W> {
             Cow::Borrowed(_) => index,
             Cow::Owned(_) => None,
         };
-        let indexed = index.and_then(|index| {
-            let change = index.change(plan.rules, &plan.write, inputs, &mut next_dot);
-            self.record_cache.count_operation(change)
-        });
+        let has_index = index.is_some();
+        let indexed =
+            index.and_then(|index| index.change(plan.rules, &plan.write, inputs, &mut next_dot));
+        let is_indexed = indexed.is_some();
         let change =
             indexed.map_or_else(|| plan.rules.change(&plan.write, inputs, &mut next_dot), Ok);
+        if has_index {
+            self.records.cache_mut().count_operation(is_indexed);
+        }
         Ok((change.map_err(to_rejection)?, last_dot))
     }
 

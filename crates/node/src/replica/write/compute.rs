@@ -5,7 +5,7 @@ use quorate_crdt::{Action, CausalContext};
 use quorate_protocol::{Condition, Rejection};
 
 use crate::replica::Replica;
-use crate::replica::record_cache::LoadedRecord;
+use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::corrupt;
 use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::condition::key_changed_rejection;

@@ -8,7 +8,7 @@ use quorate_causal::Record;
 use quorate_crdt::{Action, Operation};
 use quorate_protocol::Rejection;
 
-use crate::replica::record_cache::LoadedRecord;
+use crate::replica::records::cache::LoadedRecord;
 use crate::replica::write::{KeyMutation, VnodeWrite};
 
 /// Why a replica did not apply a write. Nothing was changed, and no dot was consumed.

@@ -15,7 +15,7 @@ use quorate_storage::{Batch, DurabilityLevel};
 use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
 use crate::replica::disk::commits::{CommitBarrier, durability_level};
-use crate::replica::record_cache::LoadedRecord;
+use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, decode};
 use crate::replica::session::live_dots;
@@ -404,7 +404,8 @@ impl<W> Replica<W> {
             self.vnodes.record_clock_gaps(id, incoming.tombstones());
         }
         let record = Arc::clone(&shared);
-        self.record_cache
+        self.records
+            .cache_mut()
             .insert(key_ref, LoadedRecord { record, large });
         Ok(MergeResult {
             record: shared,

@@ -19,7 +19,7 @@ use quorate_ring::NodeId;
 
 use crate::replica::Replica;
 use crate::replica::disk::commits::CommitBarrier;
-use crate::replica::record_cache::LoadedRecord;
+use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
@@ -195,7 +195,8 @@ impl<W> Replica<W> {
         let key_changes = self.compute_changes(write, &mut records, Role::Replica);
         if key_changes.is_err() {
             for (key, unchanged) in write.keys.iter().zip(records.drain(..)) {
-                self.record_cache
+                self.records
+                    .cache_mut()
                     .insert(KeyRef::new(write.vnode, key.bucket, &key.key), unchanged);
             }
         }

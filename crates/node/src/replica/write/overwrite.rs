@@ -104,7 +104,7 @@ impl<W> Replica<W> {
         let value = sole_value(incoming)?;
         let seen = self.vnodes.dots(merge.vnode)?.seen();
         let mut dots = incoming.live().iter().map(|sibling| sibling.range.dot);
-        let is_accepted = value.payload.len() >= self.thresholds.header_value_bytes_min
+        let is_accepted = value.payload.len() >= self.records.thresholds().header_value_bytes_min
             && !incoming.tombstones().is_empty()
             && self.vnodes.peer_seen(merge.vnode).is_none()
             && dots.all(|dot| !seen.contains(dot));

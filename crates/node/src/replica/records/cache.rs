@@ -6,20 +6,20 @@
 //! only together with the head that it has written.
 //!
 //! A speculative read does not compare heads. The digests of its quorum validate the entry instead.
-//! Background work, including the scrub, reads the disk through [`Replica::load_record`].
+//! Background work, including the scrub, reads the disk instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{Record, RecordDiff};
+use quorate_causal::{Digest, Record, RecordDiff};
 use quorate_crdt::{LazyIndex, is_missing_data};
-use quorate_protocol::{BucketId, Rejection, VnodeId};
-use quorate_storage::{PrefetchSkipRule, PrefetchTarget, Row};
+use quorate_protocol::Rejection;
+use quorate_storage::{PrefetchSkipRule, PrefetchTarget, Row, Storage};
 
 use crate::api::RecordCacheStats;
-use crate::replica::Replica;
 use crate::replica::head::Head;
+use crate::replica::records::Records;
 use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{KeyRef, decode};
 
@@ -31,22 +31,22 @@ const PAYLOAD_OVERHEAD_BYTES: usize = 48;
 pub(crate) struct LoadedRecord {
     /// The decoded record. The result of a write shares it only until the coordinator has sent the
     /// delta.
-    pub(super) record: Arc<Record>,
+    pub(in crate::replica) record: Arc<Record>,
     /// Set if the record has a head row and none of its values lacks data. Only such records are
     /// cached.
-    pub(super) large: Option<Box<LargeRecordState>>,
+    pub(in crate::replica) large: Option<Box<LargeRecordState>>,
 }
 
 /// The state that lets a merge into a large record skip its unchanged items.
 #[derive(Debug)]
-pub(super) struct LargeRecordState {
-    pub(super) head: Bytes,
-    pub(super) info: RecordIndexInfo,
-    pub(super) index: LazyIndex,
+pub(in crate::replica) struct LargeRecordState {
+    pub(in crate::replica) head: Bytes,
+    pub(in crate::replica) info: RecordIndexInfo,
+    pub(in crate::replica) index: LazyIndex,
     /// The size of the rows from which the record was decoded. Any payload may keep them in memory.
     buffer_bytes: usize,
     /// The time of the last merge, in milliseconds since the Unix epoch. 0 if there was none.
-    pub(super) merged_ms: u64,
+    pub(in crate::replica) merged_ms: u64,
 }
 
 impl From<Record> for LoadedRecord {
@@ -59,12 +59,12 @@ impl From<Record> for LoadedRecord {
 }
 
 impl LoadedRecord {
-    pub(super) fn into_record(self) -> Record {
+    pub(in crate::replica) fn into_record(self) -> Record {
         Arc::unwrap_or_clone(self.record)
     }
 
     /// Whether any value has expired at `now_ms`.
-    pub(super) fn has_expired_values(&self, now_ms: u64) -> bool {
+    pub(in crate::replica) fn has_expired_values(&self, now_ms: u64) -> bool {
         self.large
             .as_ref()
             .is_none_or(|large| large.info.may_have_expired(now_ms))
@@ -74,7 +74,7 @@ impl LoadedRecord {
 
 impl LargeRecordState {
     /// Updates the state after a merge has applied `diff` to `record`.
-    pub(super) fn update(&mut self, record: &mut Record, diff: &RecordDiff) {
+    pub(in crate::replica) fn update(&mut self, record: &mut Record, diff: &RecordDiff) {
         for sibling in diff.delta.live() {
             record.detach_payload(sibling.range.dot);
         }
@@ -103,7 +103,7 @@ struct Entry {
 
 /// Large records by their storage keys, bounded in bytes.
 #[derive(Debug, Default)]
-pub(super) struct RecordCache {
+pub(in crate::replica) struct RecordCache {
     entries: BTreeMap<Bytes, Entry>,
     by_last_use: BTreeMap<u64, Bytes>,
     uses: u64,
@@ -119,17 +119,17 @@ impl RecordCache {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::replica) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// The state of an entry, which may be outdated.
-    pub(super) fn peek(&self, row: &[u8]) -> Option<&LargeRecordState> {
+    pub(in crate::replica) fn peek(&self, row: &[u8]) -> Option<&LargeRecordState> {
         self.entries.get(row)?.loaded.large.as_deref()
     }
 
     /// Removes and returns an entry, which may be outdated.
-    pub(super) fn take(&mut self, row: &[u8]) -> Option<LoadedRecord> {
+    pub(in crate::replica) fn take(&mut self, row: &[u8]) -> Option<LoadedRecord> {
         let entry = self.entries.remove(row)?;
         self.by_last_use.remove(&entry.last_use);
         self.stats.bytes -= entry.bytes;
@@ -137,7 +137,7 @@ impl RecordCache {
     }
 
     /// Caches a record if it is large and fits, and evicts the least recently used ones.
-    pub(super) fn insert(&mut self, key_ref: KeyRef<'_>, loaded: LoadedRecord) {
+    pub(in crate::replica) fn insert(&mut self, key_ref: KeyRef<'_>, loaded: LoadedRecord) {
         let Some(large) = &loaded.large else { return };
         let row = Bytes::from(key_ref.row());
         self.take(&row);
@@ -163,24 +163,59 @@ impl RecordCache {
         );
     }
 
-    /// Counts an operation on a large record as indexed or unindexed, depending on whether the
-    /// index produced a `result`.
-    pub(super) fn count_operation<T>(&mut self, result: Option<T>) -> Option<T> {
-        match result {
-            Some(_) => self.stats.indexed_operations += 1,
-            None => self.stats.unindexed_operations += 1,
+    /// Counts an operation on a large record, depending on whether the index produced its result.
+    pub(in crate::replica) fn count_operation(&mut self, is_indexed: bool) {
+        if is_indexed {
+            self.stats.indexed_operations += 1;
+        } else {
+            self.stats.unindexed_operations += 1;
         }
-        result
+    }
+
+    /// Returns the record for a row that was just read, from the cache if its head row matches.
+    pub(in crate::replica) fn take_or_decode(
+        &mut self,
+        storage: &dyn Storage,
+        row: &[u8],
+        stored: &Bytes,
+    ) -> Result<LoadedRecord, Rejection> {
+        if let Some(cached) = self.take(row)
+            && cached
+                .large
+                .as_ref()
+                .is_some_and(|large| large.head == *stored)
+        {
+            self.stats.hits += 1;
+            return Ok(cached);
+        }
+        let Some(head) = Head::decode(stored) else {
+            return decode(stored).map(LoadedRecord::from);
+        };
+        self.stats.misses += 1;
+        let record = records::get_detached(storage, row, &head)?;
+        let large = (!is_missing_data(&record)).then(|| {
+            Box::new(LargeRecordState {
+                head: Bytes::copy_from_slice(stored),
+                info: RecordIndexInfo::with_digest(&record, head.digest),
+                index: LazyIndex::default(),
+                buffer_bytes: head.snapshot_bytes + stored.len(),
+                merged_ms: 0,
+            })
+        });
+        Ok(LoadedRecord {
+            record: Arc::new(record),
+            large,
+        })
     }
 }
 
-impl<W> Replica<W> {
+impl Records {
     pub(crate) fn record_cache_stats(&self) -> RecordCacheStats {
-        self.record_cache.stats
+        self.cache.stats
     }
 
     pub(crate) fn cached_records(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &Record)> {
-        self.record_cache.entries.iter().filter_map(|(row, entry)| {
+        self.cache.entries.iter().filter_map(|(row, entry)| {
             Some((
                 row,
                 &entry.loaded.large.as_ref()?.head,
@@ -196,7 +231,7 @@ impl<W> Replica<W> {
         rows: &[Row],
         shortcut: Option<PrefetchSkipRule>,
     ) -> Vec<PrefetchTarget> {
-        let is_cached = |row: &Row| self.record_cache.peek(&row.1).is_some();
+        let is_cached = |row: &Row| self.cache.peek(&row.1).is_some();
         if let Some(shortcut) = shortcut
             && !rows.iter().any(is_cached)
         {
@@ -213,64 +248,8 @@ impl<W> Replica<W> {
         targets
     }
 
-    /// Like [`Replica::load_record`], but takes a large record out of the cache. Return it with
-    /// [`RecordCache::insert`].
-    pub(super) fn take_record(&mut self, key_ref: KeyRef<'_>) -> Result<LoadedRecord, Rejection> {
-        self.vnode(key_ref.vnode)?;
-        let row = key_ref.row();
-        let loaded = records::get_bytes(self.storage(), &row)
-            .and_then(|stored| self.take_or_decode(&row, &stored.unwrap_or_default()));
-        self.check_loaded(key_ref, loaded.as_ref().map(|loaded| &*loaded.record))?;
-        loaded
-    }
-
-    /// Like [`Replica::load_record`], but through the cache. Requests must use this, because they
-    /// do not prefetch the snapshot of a cached record.
-    pub(crate) fn load_cached(
-        &mut self,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-    ) -> Result<Arc<Record>, Rejection> {
-        let key_ref = KeyRef::new(vnode, bucket, key);
-        let loaded = self.take_record(key_ref)?;
-        let record = Arc::clone(&loaded.record);
-        self.record_cache.insert(key_ref, loaded);
-        Ok(record)
-    }
-
-    /// Returns the record for a row that was just read, from the cache if its head row matches.
-    pub(super) fn take_or_decode(
-        &mut self,
-        row: &[u8],
-        stored: &Bytes,
-    ) -> Result<LoadedRecord, Rejection> {
-        if let Some(cached) = self.record_cache.take(row)
-            && cached
-                .large
-                .as_ref()
-                .is_some_and(|large| large.head == *stored)
-        {
-            self.record_cache.stats.hits += 1;
-            return Ok(cached);
-        }
-        let Some(head) = Head::decode(stored) else {
-            return decode(stored).map(LoadedRecord::from);
-        };
-        self.record_cache.stats.misses += 1;
-        let record = records::get_detached(self.storage(), row, &head)?;
-        let large = (!is_missing_data(&record)).then(|| {
-            Box::new(LargeRecordState {
-                head: Bytes::copy_from_slice(stored),
-                info: RecordIndexInfo::with_digest(&record, head.digest),
-                index: LazyIndex::default(),
-                buffer_bytes: head.snapshot_bytes + stored.len(),
-                merged_ms: 0,
-            })
-        });
-        Ok(LoadedRecord {
-            record: Arc::new(record),
-            large,
-        })
+    /// Returns the digest of a cached record, which may be outdated.
+    pub(crate) fn cached_digest(&self, key_ref: KeyRef<'_>) -> Option<Digest> {
+        self.cache.peek(&key_ref.row())?.info.digest()
     }
 }
