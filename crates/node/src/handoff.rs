@@ -117,7 +117,8 @@ impl Worker for Handoff {
         }
         let targets = cx
             .replica
-            .hint_usage()
+            .hints
+            .usage()
             .keys()
             .filter(|target| self.may_hand_off_for(cx, **target));
         let next = targets.map(|target| {
@@ -174,7 +175,8 @@ impl Worker for Handoff {
                 peer = cx.name_of(target),
                 hints = cx
                     .replica
-                    .hint_usage()
+                    .hints
+                    .usage()
                     .get(&target)
                     .map(|usage| usage.count)
             );
@@ -263,7 +265,7 @@ impl Handoff {
 
     /// Returns the next target that is ready for hints, in round-robin order.
     fn next_target(&self, cx: &NodeContext) -> Option<NodeId> {
-        let mut ready = cx.replica.hint_usage().keys().copied().filter(|target| {
+        let mut ready = cx.replica.hints.usage().keys().copied().filter(|target| {
             let progress = self.targets.get(target);
             self.may_hand_off_for(cx, *target) && progress.is_none_or(|p| p.not_before <= cx.now)
         });
@@ -284,7 +286,7 @@ impl Handoff {
 
     /// Marks all hints for rerouting after a layout change.
     pub(crate) fn reroute_hints(&mut self, cx: &mut NodeContext) {
-        self.moved = cx.replica.hint_usage().keys().copied().collect();
+        self.moved = cx.replica.hints.usage().keys().copied().collect();
         for (_, progress) in &mut self.targets {
             progress.stays_moved |= progress.from.is_some();
         }
@@ -292,7 +294,7 @@ impl Handoff {
 
     /// Whether misplaced hints may remain. A hint counts until it is deleted.
     pub(crate) fn may_have_misplaced_hints(&self, cx: &NodeContext) -> bool {
-        let held = cx.replica.hint_usage();
+        let held = cx.replica.hints.usage();
         self.moved.iter().any(|target| held.contains_key(target))
     }
 
@@ -434,7 +436,7 @@ impl Handoff {
                 match cx.replica.drop_hint(&hint.row, Some(&hint.record)) {
                     Ok(true) => {
                         cx.emit(Event::HandedOff);
-                        if !cx.replica.hint_usage().contains_key(&target) {
+                        if !cx.replica.hints.usage().contains_key(&target) {
                             log_debug!(cx, "handoff completed", peer = cx.name_of(target));
                         }
                     }

@@ -505,7 +505,7 @@ impl AntiEntropy {
             return self.take_next_step(cx, exchange);
         }
         self.store_exchange(exchange);
-        let row = cx.replica.acceptor_row(vnode);
+        let row = cx.replica.acceptors.row(vnode);
         let known = row.map(|row| row.accepted.version()).unwrap_or_default();
         for node in [cx.config.me, peer] {
             let request = MaintenanceRequest::Root(RootRequest {
@@ -538,7 +538,7 @@ impl AntiEntropy {
         queue.find(first, is_available, |(vnode, peer)| {
             // Also defer a routine exchange while the vnode's Paxos log is slow. Replicas differ
             // until each has merged the log, and an exchange would resend the log's records.
-            let is_deferred = (routine_waits || cx.replica.has_slow_log(vnode))
+            let is_deferred = (routine_waits || cx.replica.acceptors.has_slow_log(vnode))
                 && self.routine.contains((vnode, peer));
             !is_deferred && !cx.is_paused(vnode) && !in_progress.contains_key(&vnode)
         })

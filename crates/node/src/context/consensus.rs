@@ -212,7 +212,7 @@ impl NodeContext {
             ..
         } = &request.phase
             && !proposal.log.is_empty()
-            && proposal.ballot >= self.replica.promised(request.vnode)
+            && proposal.ballot >= self.replica.acceptors.promised(request.vnode)
         {
             self.scheduler.note_request(self.now);
             if *uses_reserve {
@@ -292,8 +292,8 @@ impl NodeContext {
     /// this once a second.
     pub(crate) fn build_gets_for_stalled_logs(&mut self) -> Vec<Get> {
         let mut gets = Vec::new();
-        for vnode in self.replica.stalled_logs() {
-            let Some(row) = self.replica.acceptor_row(vnode) else {
+        for vnode in self.replica.acceptors.stalled_logs() {
+            let Some(row) = self.replica.acceptors.row(vnode) else {
                 continue;
             };
             let live = row.accepted.changes().find(|change| {

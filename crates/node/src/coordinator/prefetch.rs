@@ -71,7 +71,7 @@ fn rows_to_prefetch(cx: &NodeContext, req: &KeyRequest) -> Vec<Row> {
     if cx.is_replica(target.vnode) {
         return cx.replica.rows_for_keys(target.vnode, keys);
     }
-    let mut targets = cx.replica.hint_targets();
+    let mut targets = cx.replica.hints.targets();
     targets.extend(cx.primaries(target.vnode));
     hint_rows(&targets, target.vnode, keys)
 }

@@ -45,13 +45,13 @@ impl Inspector<'_> {
     /// Returns the persisted Paxos acceptor state of a linearizable vnode.
     #[must_use]
     pub fn acceptor_row(&self, vnode: VnodeId) -> Option<AcceptorRow> {
-        self.cx.replica.acceptor_row(vnode).cloned()
+        self.cx.replica.acceptors.row(vnode).cloned()
     }
 
     /// The total number of entries in all acceptor logs.
     #[must_use]
     pub fn log_entries(&self) -> usize {
-        let rows = self.cx.replica.acceptor_rows();
+        let rows = self.cx.replica.acceptors.rows();
         rows.map(|(_, row)| row.accepted.log.len()).sum()
     }
 
@@ -146,7 +146,7 @@ impl Inspector<'_> {
         key: &str,
     ) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
-        let hint_targets = self.cx.replica.hint_targets();
+        let hint_targets = self.cx.replica.hints.targets();
         let bucket = quorate_protocol::BucketId::new(bucket, generation);
         let record =
             self.cx

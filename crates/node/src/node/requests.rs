@@ -183,7 +183,8 @@ impl Node {
             are_hints_full: self
                 .cx
                 .replica
-                .are_hints_nearly_full(self.cx.config.limits.hint_bytes_max),
+                .hints
+                .is_nearly_full(self.cx.config.limits.hint_bytes_max),
             cluster_settings: self.cluster_settings(),
             same_host_peers: self.same_host_peers.clone(),
             corrupt_files: (!corrupt_files.is_empty()).then_some(corrupt_files),

@@ -419,7 +419,7 @@ impl Node {
     /// The number and size of the hints that this node holds, per target node.
     #[must_use]
     pub fn pending_hints(&self) -> Vec<PendingHints> {
-        let held = self.cx.replica.hint_usage().iter();
+        let held = self.cx.replica.hints.usage().iter();
         held.map(|(target, held)| PendingHints {
             node: self.cx.name_of(*target),
             count: held.count,

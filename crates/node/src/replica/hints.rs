@@ -1,13 +1,5 @@
-//! The hint store for hinted handoff: writes that this node keeps for unreachable primary replicas.
-//!
-//! Each hint is a row, keyed by target node, vnode, bucket and key, whose value is the record to
-//! hand off. Hints for the same key are merged like any two records. A per-target row with the
-//! number and size of the hints is updated in the same batch, so a restart need not scan them all.
-//!
-//! *Invariant:* an acknowledged hint is deleted only when its target has it on disk, or when its
-//! bucket generation is discarded. Another replica takes the target's place if the target is no
-//! longer a replica of the key, or if it is unreachable and this node's region has left the
-//! keyspace.
+//! The replica's side of hinted handoff: stores, reads and deletes hints, and coordinates writes as
+//! a fallback.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -16,43 +8,19 @@ use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::disk::commits::{CommitBarrier, durability_level};
-use crate::replica::rows::hints::{self, Hint, HintKey, HintPage, HintUsage};
+use crate::replica::disk::commits::CommitBarrier;
+use crate::replica::hint_store::HintBatch;
+use crate::replica::rows::hints::{self, HintPage};
 use crate::replica::rows::{KeyRef, decode};
 use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::LocalWriteError;
 use crate::replica::write::merge::decode_changes;
 use crate::replica::write::{VnodeWrite, WriteResult};
-use crate::small_map::SmallMap;
-
-/// The total hint size limit, as a multiple of the per-target limit.
-const FULL_TARGETS_MAX: u64 = 4;
 
 impl<W> Replica<W> {
     /// Loads the number and size of the hints for each target.
     pub(crate) fn load_hints(&mut self) -> Result<(), StorageError> {
-        self.hints = hints::load_usage(self.storage())?;
-        Ok(())
-    }
-
-    /// The nodes for which hints are stored, including nodes that are no longer replicas of
-    /// anything.
-    pub(crate) fn hint_targets(&self) -> Vec<NodeId> {
-        self.hints.keys().copied().collect()
-    }
-
-    /// The number and size of the hints for each target.
-    pub(crate) fn hint_usage(&self) -> &SmallMap<NodeId, HintUsage> {
-        &self.hints
-    }
-
-    /// Whether the hints exceed 75% of the per-target or the total limit. `limit` is the per-target
-    /// limit in bytes. A large hint can be rejected well below 100%.
-    pub(crate) fn are_hints_nearly_full(&self, limit: u64) -> bool {
-        let threshold = limit / 4 * 3;
-        let total: u64 = self.hints.values().map(|usage| usage.bytes).sum();
-        total > threshold.saturating_mul(FULL_TARGETS_MAX)
-            || self.hints.values().any(|usage| usage.bytes > threshold)
+        self.hints.load(self.disk.storage())
     }
 
     /// Stores the changes of a merge as hints for `target`. Pass the result to
@@ -68,12 +36,13 @@ impl<W> Replica<W> {
         limit: u64,
     ) -> Result<CommitBarrier, Rejection> {
         let incoming = decode_changes(merge)?;
-        let keys = merge.changes.iter().map(|c| (c.bucket, &c.key));
-        let mut batch = Batch::new();
-        let mut rows = Vec::new();
-        let changes = keys.zip(&incoming);
-        self.merge_into_hints(target, merge.vnode, changes, limit, &mut batch, &mut rows)?;
-        Ok(self.commit_hints(batch, rows, merge.durable))
+        let keys = merge
+            .changes
+            .iter()
+            .map(|change| KeyRef::new(merge.vnode, change.bucket, &change.key));
+        let mut batch = HintBatch::new(limit);
+        self.merge_into_hints(target, keys.zip(&incoming), &mut batch)?;
+        Ok(batch.commit(&mut self.disk, merge.durable))
     }
 
     /// Applies a client's write that no primary can coordinate. This node is a fallback, but
@@ -98,15 +67,16 @@ impl<W> Replica<W> {
         self.vnodes
             .load_for_fallback(self.disk.storage(), write.vnode)?;
         let key_changes = self.compute_changes(write, &mut records, Role::Fallback)?;
-        let mut batch = Batch::new();
-        let mut rows = Vec::new();
+        let mut batch = HintBatch::new(limit);
         let mut stored_count = 0;
         let mut rejected = None;
         for target in targets {
-            let keys = write.keys.iter().map(|key| (key.bucket, &key.key));
+            let keys = write
+                .keys
+                .iter()
+                .map(|key| KeyRef::new(write.vnode, key.bucket, &key.key));
             let changes = keys.zip(key_changes.iter().map(|change| &change.record));
-            match self.merge_into_hints(*target, write.vnode, changes, limit, &mut batch, &mut rows)
-            {
+            match self.merge_into_hints(*target, changes, &mut batch) {
                 Ok(()) => stored_count += 1,
                 Err(rejection) => rejected = Some(rejection),
             }
@@ -123,7 +93,7 @@ impl<W> Replica<W> {
             // local hints do not contain it.
             dots.mark_hinted_totals_stale();
         }
-        let barrier = (stored_count > 0).then(|| self.commit_hints(batch, rows, write.durable));
+        let barrier = (stored_count > 0).then(|| batch.commit(&mut self.disk, write.durable));
         let per_key = write.keys.iter().zip(key_changes).zip(records);
         let written = per_key.map(|((key, change), loaded)| {
             let mut record = loaded.into_record();
@@ -206,123 +176,30 @@ impl<W> Replica<W> {
         Ok(true)
     }
 
-    /// Adds the deletion of a hint to `batch`, and updates the target's usage.
+    /// Adds the deletion of a hint to `batch`.
     pub(super) fn put_hint_deletion(
         &mut self,
         row: &Bytes,
         record_bytes: usize,
         batch: &mut Batch,
     ) {
-        hints::delete(row.clone(), batch);
-        let Some(HintKey { target, vnode, .. }) = HintKey::parse(row) else {
-            return;
-        };
-        if let Some(dots) = self.vnodes.dots_mut(vnode) {
+        if let Some(vnode) = self.hints.delete(row, record_bytes, batch)
+            && let Some(dots) = self.vnodes.dots_mut(vnode)
+        {
             dots.mark_hinted_totals_stale();
-        }
-        let usage = self.hints.entry(target).or_default();
-        let size = (row.len() + record_bytes) as u64;
-        usage.count = usage.count.checked_sub(1).expect("every hint is counted");
-        usage.bytes = usage
-            .bytes
-            .checked_sub(size)
-            .expect("every hint is counted");
-        hints::put_usage(target, *usage, batch);
-        if usage.count == 0 {
-            self.hints.remove(&target);
         }
     }
 
-    /// Merges changes into the hints for a target. Adds the rows that have changed to `rows`.
-    ///
-    /// # Errors
-    /// On failure, none of the changes is added to `batch`.
+    /// Like [`HintStore::merge`], and notifies the listeners of the keys.
     fn merge_into_hints<'a>(
         &mut self,
         target: NodeId,
-        vnode: VnodeId,
-        changes: impl Iterator<Item = ((BucketId, &'a Bytes), &'a Record)>,
-        limit: u64,
-        batch: &mut Batch,
-        rows: &mut Vec<Bytes>,
+        changes: impl Iterator<Item = (KeyRef<'a>, &'a Record)>,
+        batch: &mut HintBatch,
     ) -> Result<(), Rejection> {
-        let usage_before = self.hints.get(&target).copied();
-        let mut merged = Batch::new();
-        let mut changed = Vec::new();
-        for ((bucket, key), incoming) in changes {
-            let row = hints::storage_key(target, KeyRef::new(vnode, bucket, key));
-            match self.merge_into_hint(target, row, incoming, limit, &mut merged) {
-                Ok(None) => {}
-                Ok(Some(row)) => {
-                    changed.push(row);
-                    self.records.notify_changed(bucket, key);
-                }
-                Err(rejection) => {
-                    match usage_before {
-                        Some(usage) => self.hints.insert(target, usage),
-                        None => self.hints.remove(&target),
-                    };
-                    return Err(rejection);
-                }
-            }
-        }
-        batch.append(merged);
-        rows.extend(changed);
-        Ok(())
-    }
-
-    /// Merges a record into a hint, or creates the hint. If the hint has changed, returns its row.
-    fn merge_into_hint(
-        &mut self,
-        target: NodeId,
-        row: Bytes,
-        incoming: &Record,
-        limit: u64,
-        batch: &mut Batch,
-    ) -> Result<Option<Bytes>, Rejection> {
-        self.disk.check_disk()?;
-        let stored = hints::get(self.storage(), &row)?;
-        let mut record = decode(&stored.clone().unwrap_or_default())?;
-        if record.merge(incoming).is_none() {
-            return Ok(None);
-        }
-        self.disk.check_space()?;
-        let encoded = record.encode();
-        let before = stored.map_or(0, |stored| row.len() + stored.len()) as u64;
-        let after = (row.len() + encoded.len()) as u64;
-        let usage = self.hints.get(&target).copied().unwrap_or_default();
-        let bytes = usage.bytes - before + after;
-        let total_bytes: u64 = self.hints.values().map(|usage| usage.bytes).sum();
-        let other_targets_bytes = total_bytes - usage.bytes;
-        let total_limit = limit.saturating_mul(FULL_TARGETS_MAX);
-        let limit = limit.min(total_limit.saturating_sub(other_targets_bytes));
-        if bytes > limit && after > before {
-            return Err(Rejection::HintsFull {
-                held: usage.bytes,
-                limit,
-            });
-        }
-        let count = usage.count + u64::from(before == 0);
-        let usage = HintUsage { count, bytes };
-        self.hints.insert(target, usage);
-        let hint = Hint {
-            row: row.clone(),
-            record: encoded,
-        };
-        hints::put(target, hint, usage, batch);
-        Ok(Some(row))
-    }
-
-    fn commit_hints(&mut self, batch: Batch, rows: Vec<Bytes>, durable: bool) -> CommitBarrier {
-        let level = durability_level(durable);
-        // Even if nothing changed, sync if that is required, because a hint that was already here
-        // may not be on disk yet.
-        if !batch.is_empty() || (durable && !self.disk.is_all_synced()) {
-            self.disk.commit_numbered(batch, level);
-            for row in rows {
-                self.disk.mark_row_unwritten(row);
-            }
-        }
-        self.disk.last_barrier(level)
+        self.hints
+            .merge(&self.disk, target, changes, batch, |key_ref| {
+                self.records.notify_changed(key_ref.bucket, key_ref.key);
+            })
     }
 }

@@ -9,13 +9,15 @@
 //!
 //! `docs/architecture.md` lists the submodules. Jobs that process many records run in time slices.
 
-pub(crate) mod acceptor;
+pub(crate) mod acceptors;
+mod consensus;
 mod damage;
 pub(crate) mod deletion;
 pub(crate) mod disk;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod head;
+mod hint_store;
 mod hints;
 mod load;
 pub(crate) mod loader;
@@ -29,24 +31,20 @@ pub(crate) mod units;
 pub(crate) mod vnodes;
 pub(crate) mod write;
 
-use std::collections::BTreeMap;
-
 use quorate_causal::{Dot, DotSet, DotView as _};
 use quorate_protocol::{Rejection, VnodeId};
-use quorate_ring::NodeId;
 use quorate_storage::{Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
-use crate::replica::acceptor::Acceptor;
+use crate::replica::acceptors::Acceptors;
 use crate::replica::damage::Damage;
 use crate::replica::disk::Disk;
+use crate::replica::hint_store::HintStore;
 use crate::replica::records::Records;
-use crate::replica::rows::hints::HintUsage;
 use crate::replica::vnodes::Vnodes;
 use crate::replica::vnodes::dots::VnodeDots;
-use crate::small_map::SmallMap;
 
 pub(crate) use disk::commits::CommitBarrier;
 pub(crate) use rows::corrupt_marks::{Corruption, CorruptionKind};
@@ -61,14 +59,12 @@ pub(crate) struct Replica<W> {
     pub(crate) vnodes: Vnodes,
     pub(crate) damage: Damage,
     pub(crate) records: Records,
-    /// The Paxos acceptors of the linearizable vnodes.
-    acceptors: BTreeMap<VnodeId, Acceptor>,
+    pub(crate) hints: HintStore,
+    pub(crate) acceptors: Acceptors,
     rng: ChaCha12Rng,
     carried_tombstone_bytes_max: usize,
     /// The wall-clock time of the input being processed.
     wall_clock: WallClock,
-    /// The number and size of the hints for each target.
-    hints: SmallMap<NodeId, HintUsage>,
 }
 
 impl<W> Replica<W> {
@@ -87,13 +83,13 @@ impl<W> Replica<W> {
         Ok(Replica {
             damage,
             vnodes,
+            acceptors: Acceptors::default(),
+            hints: HintStore::default(),
             records: Records::new(limits),
             disk,
-            acceptors: BTreeMap::new(),
             rng,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
             wall_clock: WallClock::default(),
-            hints: SmallMap::new(),
         })
     }
 
@@ -118,7 +114,7 @@ impl<W> Replica<W> {
     /// Removes everything about a vnode from memory, because this node no longer holds it.
     pub(crate) fn forget_vnode(&mut self, vnode: VnodeId) {
         self.vnodes.forget(vnode);
-        self.acceptors.remove(&vnode);
+        self.acceptors.forget(vnode);
         self.records.forget_vnode(vnode);
     }
 
@@ -126,7 +122,7 @@ impl<W> Replica<W> {
     pub(crate) fn vnodes_with_new_rows(&self) -> impl Iterator<Item = VnodeId> {
         self.vnodes
             .with_new_rows()
-            .chain(self.acceptors.keys().copied())
+            .chain(self.acceptors.rows().map(|(vnode, _)| vnode))
     }
 
     /// Loads a vnode's dots, unless they are already loaded.

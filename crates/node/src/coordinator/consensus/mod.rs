@@ -1,5 +1,5 @@
 //! Linearizable buckets: the write owner of each vnode is a Multi-Paxos proposer (Lamport, 2001).
-//! `docs/design/linearizable.md` has the rules L1 to L14, and `replica::acceptor` the acceptor.
+//! `docs/design/linearizable.md` has the rules L1 to L14, and `replica::acceptors` the acceptor.
 //!
 //! - `request` tracks a client request, its quorum reads and its response.
 //! - `proposer` schedules a vnode's rounds and handles their failures.

@@ -256,7 +256,7 @@ impl Proposer {
         // The random `attempt` keeps the ballot unique, even if this node has lost its last
         // promise.
         let ballot = Ballot {
-            round: self.highest.max(cx.replica.promised(vnode)).round + 1,
+            round: self.highest.max(cx.replica.acceptors.promised(vnode)).round + 1,
             attempt: cx.rng.random(),
         };
         cx.emit(Event::BallotPrepared);
@@ -330,7 +330,7 @@ impl Proposer {
         }
         // Run all checks first, because a write cannot be rejected once it is in the log (rule
         // L10).
-        let promised = cx.replica.promised(vnode);
+        let promised = cx.replica.acceptors.promised(vnode);
         if promised > term.ballot() {
             return Err(RoundFailure::Preempted(promised));
         }

@@ -11,7 +11,7 @@ use quorate_ring::NodeId;
 use crate::cluster::quorum::{QuorumSpec, QuorumState};
 use crate::context::{NodeContext, Waiter};
 use crate::logging::{Cause, log_debug, log_failure};
-use crate::replica::acceptor::SMALL_LOG_BYTES_MAX;
+use crate::replica::acceptors::SMALL_LOG_BYTES_MAX;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -89,7 +89,7 @@ impl Round {
         ballot: Ballot,
         quorum: QuorumSpec,
     ) -> Result<Round, RoundFailure> {
-        let local_row = cx.replica.acceptor_row(vnode);
+        let local_row = cx.replica.acceptors.row(vnode);
         let greatest = local_row
             .map(|row| row.accepted.clone())
             .unwrap_or_default();

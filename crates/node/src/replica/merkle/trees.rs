@@ -76,7 +76,8 @@ impl<W> Replica<W> {
         };
         let acceptor = request.acceptor.map(|known| {
             let mut row = self
-                .acceptor_row(request.vnode)
+                .acceptors
+                .row(request.vnode)
                 .cloned()
                 .unwrap_or_default();
             row.accepted = row.accepted.clone_unless_known(known);
