@@ -27,6 +27,7 @@ mod records;
 pub(crate) mod recovery;
 pub(crate) mod rows;
 pub(crate) mod session;
+mod txn;
 pub(crate) mod units;
 pub(crate) mod vnodes;
 pub(crate) mod write;
@@ -43,6 +44,7 @@ use crate::replica::damage::Damage;
 use crate::replica::disk::Disk;
 use crate::replica::hint_store::HintStore;
 use crate::replica::records::Records;
+use crate::replica::txn::TxnContext;
 use crate::replica::vnodes::Vnodes;
 use crate::replica::vnodes::dots::VnodeDots;
 
@@ -95,6 +97,15 @@ impl<W> Replica<W> {
 
     fn storage(&self) -> &dyn Storage {
         self.disk.storage()
+    }
+
+    fn txn_context(&mut self) -> TxnContext<'_, W> {
+        TxnContext {
+            disk: &mut self.disk,
+            vnodes: &mut self.vnodes,
+            records: &mut self.records,
+            now_ms: self.wall_clock.now_ms,
+        }
     }
 
     /// Returns the engine, so that the driver can close it.

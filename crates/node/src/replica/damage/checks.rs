@@ -60,12 +60,19 @@ impl Damage {
     /// Checks whether an incoming record removes a value of a watched key. A record with tombstones
     /// counts as a removal, unless it also contains all the missing values. Without this exception,
     /// every duplicate of a self-contained record would cancel the restoration of its value.
-    pub(in crate::replica) fn check_removal_watch(&mut self, row: &Bytes, incoming: &Record) {
-        if !incoming.tombstones().is_empty()
-            && let Some(missing) = self.removal_watches.get(row)
+    pub(in crate::replica) fn check_removal_watch(
+        &mut self,
+        key_ref: KeyRef<'_>,
+        incoming: &Record,
+    ) {
+        if self.removal_watches.is_empty() || incoming.tombstones().is_empty() {
+            return;
+        }
+        let row = key_ref.row();
+        if let Some(missing) = self.removal_watches.get(row.as_slice())
             && missing.iter().any(|dot| incoming.find(*dot).is_none())
         {
-            self.removal_watches.remove(row);
+            self.removal_watches.remove(row.as_slice());
         }
     }
 

@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::strip_confirmed_expired_data;
 use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel};
+use quorate_storage::DurabilityLevel;
 
 use crate::replica::Replica;
 use crate::replica::deletion::expiry::{DATA_BYTES_MIN, expired};
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
+use crate::replica::txn::RecordTxn;
 use crate::replica::units::decoded_cost;
 
 /// The maximum number of keys per batch of expired values.
@@ -97,9 +98,10 @@ impl<W> Replica<W> {
         }
         let smaller = strip_confirmed_expired_data(&record, &dots, DATA_BYTES_MIN)?;
         let before = RecordIndexInfo::from_record(&record);
-        let mut batch = Batch::new();
-        self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
-        self.disk.commit_numbered(batch, DurabilityLevel::Written);
+        let key_ref = KeyRef::new(vnode, *bucket, key);
+        let mut txn = RecordTxn::new(vnode).without_read_barrier();
+        txn.put(&mut self.txn_context(), key_ref, &before, &smaller);
+        txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         Some(payload_bytes(&smaller, &dots))
     }
 

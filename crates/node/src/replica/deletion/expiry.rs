@@ -16,12 +16,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_protocol::Rejection;
-use quorate_storage::{Batch, DurabilityLevel, StorageError};
+use quorate_storage::{DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::rows::expiry_index::{self, position_for_expiry};
 use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{skip_corrupt, tombstone_index};
+use crate::replica::txn::RecordTxn;
 use crate::replica::units::{SEEK_UNITS, decoded_cost};
 
 /// The minimum interval between sweep slices, in microseconds. At 64 records per slice, the sweep
@@ -117,7 +118,7 @@ impl<W> Replica<W> {
             // If the index cannot be read now, the next sweep tries again.
             Err(_) => return false,
         };
-        let mut batch = Batch::new();
+        let mut txn = RecordTxn::across_vnodes().without_read_barrier();
         let mut seen: BTreeSet<Vec<u8>> = BTreeSet::new();
         let mut units = units.max(1);
         let mut has_more = rows.len() >= rows_max;
@@ -155,28 +156,19 @@ impl<W> Replica<W> {
                 units = units.saturating_sub(SEEK_UNITS + decoded_cost(&record));
                 if let Some(smaller) = without_data(&record, expired_up_to_ms) {
                     let before = RecordIndexInfo::from_record(&record);
-                    self.put_record(
-                        key_ref.vnode,
-                        key_ref.bucket,
-                        key_ref.key,
-                        &before,
-                        &smaller,
-                        &mut batch,
-                    );
+                    txn.put(&mut self.txn_context(), key_ref, &before, &smaller);
                 }
                 if !expired(&record, expired_up_to_ms).is_empty() {
                     self.records.queue_for_gc(key_ref.vnode);
-                    tombstone_index::put_unmarked(key_ref, &mut batch);
+                    tombstone_index::put_unmarked(key_ref, txn.batch());
                 }
                 seen.insert(record_row);
             }
             // Delete the row even if its value was removed in another way.
-            expiry_index::delete(row.clone(), &mut batch);
+            expiry_index::delete(row.clone(), txn.batch());
         }
         self.records.set_sweep_position(next);
-        if !batch.is_empty() {
-            self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        }
+        txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         has_more
     }
 

@@ -19,6 +19,7 @@ use crate::replica::deletion::expiry;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, OwnedKey, residual, tombstone_index, unreadable};
 use crate::replica::session::live_dots;
+use crate::replica::txn::RecordTxn;
 use crate::replica::units::{decoded_cost, rate_limit_bytes};
 use crate::replica::write::merge::MergeSource;
 
@@ -136,8 +137,8 @@ impl<W> Replica<W> {
         obsolete: &[bool],
         visited: &mut Vec<(&'a KeyTombstones, Record)>,
     ) -> Result<u64, Rejection> {
-        let mut batch = Batch::new();
-        let mut touched = Vec::new();
+        let mut txn = RecordTxn::new(vnode);
+        let mut purged = 0;
         let current = tombstones
             .iter()
             .zip(obsolete)
@@ -149,9 +150,7 @@ impl<W> Replica<W> {
                 .load_record(vnode, entry.bucket, &entry.key)
                 .and_then(|mut record| {
                     units += decoded_cost(&record);
-                    if self.purge_key(vnode, entry, &mut record, &mut batch)? {
-                        touched.push(KeyRef::new(vnode, entry.bucket, &entry.key).row().into());
-                    }
+                    purged += u64::from(self.purge_key(vnode, entry, &mut record, &mut txn)?);
                     visited.push((entry, record));
                     Ok(())
                 });
@@ -161,24 +160,18 @@ impl<W> Replica<W> {
         }
         // Commit even after a failure, because the in-memory state of the preceding keys has
         // already changed.
-        let purged = touched.len() as u64;
-        if !batch.is_empty() {
-            self.disk.commit_numbered(batch, DurabilityLevel::Written);
-            for row in touched {
-                self.disk.mark_row_unwritten(row);
-            }
-        }
+        txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         result.map(|()| purged)
     }
 
     /// Purges the tombstones or the expired values of one key, and adds the changed rows to
-    /// `batch`. Returns whether the record changed.
+    /// `txn`. Returns whether the record changed.
     fn purge_key(
         &mut self,
         vnode: VnodeId,
         entry: &KeyTombstones,
         record: &mut Record,
-        batch: &mut Batch,
+        txn: &mut RecordTxn,
     ) -> Result<bool, Rejection> {
         let bucket = entry.bucket;
         let key = &entry.key[..];
@@ -198,19 +191,22 @@ impl<W> Replica<W> {
             // Keep the intervals with unseen dots as residual tombstones, so that their values
             // cannot be resurrected.
             let unseen = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(&removed);
-            let kept =
-                self.vnodes
-                    .keep_residual_tombstones(self.disk.storage(), key_ref, &unseen, batch);
+            let kept = self.vnodes.keep_residual_tombstones(
+                self.disk.storage(),
+                key_ref,
+                &unseen,
+                txn.batch(),
+            );
             kept.map_err(|e| unreadable(&e))?;
             had_any
         };
         if had_any {
-            self.put_record(vnode, bucket, key, &before, record, batch);
+            txn.put(&mut self.txn_context(), key_ref, &before, record);
         }
         if record.needs_purge() || !expiry::expired(record, expired_up_to_ms).is_empty() {
             // Clear the GC mark, so that the remainder is confirmed next. It may include expired
             // values that the sweep has already queued.
-            tombstone_index::put_unmarked(key_ref, batch);
+            tombstone_index::put_unmarked(key_ref, txn.batch());
         }
         Ok(had_any)
     }

@@ -8,6 +8,7 @@ use quorate_storage::{Batch, DurabilityLevel};
 use crate::replica::Replica;
 use crate::replica::rows::corrupt_marks::{Corruption, CorruptionKind};
 use crate::replica::rows::{KeyRef, OwnedKey, records};
+use crate::replica::txn::RecordTxn;
 
 impl<W> Replica<W> {
     /// See [`Damage::is_corrupt`].
@@ -93,17 +94,15 @@ impl<W> Replica<W> {
                 .dots_with_residual_tombstones(self.disk.storage(), key_ref, theirs)?;
         record.merge(&Record::from_parts(Vec::new(), removed));
         record.merge(theirs);
-        let mut batch = Batch::new();
-        self.rewrite_record(vnode, bucket, key, &known, &record, &mut batch)?;
+        let mut txn = RecordTxn::new(vnode);
+        txn.replace_damaged(&mut self.txn_context(), key_ref, &known, &record)?;
         let live = record.live().iter().map(|s| s.range.dot);
         let restored = live.filter(|dot| known.find(*dot).is_none());
         self.vnode(vnode)?.add_to_clock(restored);
-        self.vnodes.put_dots(vnode, &mut batch);
-        self.damage.unmark(self.disk.storage(), key_ref, &mut batch);
-        let row = Bytes::from(key_ref.row());
-        self.damage.check_removal_watch(&row, theirs);
-        self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        self.disk.mark_row_unwritten(row);
+        self.damage
+            .unmark(self.disk.storage(), key_ref, txn.batch());
+        self.damage.check_removal_watch(key_ref, theirs);
+        txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         Ok(())
     }
 
@@ -111,13 +110,16 @@ impl<W> Replica<W> {
     /// purge misses them if the record is lost. On error, the key remains marked on disk.
     pub(crate) fn forget_corrupt_key(&mut self, owned_key: &OwnedKey) {
         let (vnode, bucket, key) = owned_key;
-        let mut batch = Batch::new();
+        let key_ref = KeyRef::new(*vnode, *bucket, key);
+        let mut txn = RecordTxn::new(*vnode)
+            .without_read_barrier()
+            .without_commit_number();
         let empty = Record::new();
-        let removed = self.rewrite_record(*vnode, *bucket, key, &empty, &empty, &mut batch);
+        let removed = txn.replace_damaged(&mut self.txn_context(), key_ref, &empty, &empty);
         if removed.is_ok() {
-            let key_ref = KeyRef::new(*vnode, *bucket, key);
-            self.damage.unmark(self.disk.storage(), key_ref, &mut batch);
-            let _ = self.disk.commit(batch);
+            self.damage
+                .unmark(self.disk.storage(), key_ref, txn.batch());
+            txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::replica::Replica;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, encoded, unreadable};
 use crate::replica::session::live_dots;
+use crate::replica::txn::RecordTxn;
 use crate::replica::write::merge::MergeSource;
 
 impl<W> Replica<W> {
@@ -230,14 +231,10 @@ impl<W> Replica<W> {
     /// interval.
     pub(crate) fn add_removed_to_clock(&mut self, vnode: VnodeId, removed: &[Dot]) {
         self.damage.remember_deleted(removed);
-        let mut batch = Batch::new();
         if let Some(dots) = self.vnodes.dots_mut(vnode) {
             dots.add_to_clock(removed.iter().copied());
         }
-        self.vnodes.put_dots(vnode, &mut batch);
-        if !batch.is_empty() {
-            self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        }
+        RecordTxn::new(vnode).commit(&mut self.txn_context(), DurabilityLevel::Written);
     }
 
     /// Restores values that this replica has lost. `alive` contains the dots that a missing-value
@@ -299,13 +296,11 @@ impl<W> Replica<W> {
         }
         dots.extend(restored);
         dots.retain(|dot| record.find(*dot).is_some());
-        let mut batch = Batch::new();
-        self.put_record(vnode, bucket, key, &before, &record, &mut batch);
+        let key_ref = KeyRef::new(vnode, bucket, key);
+        let mut txn = RecordTxn::new(vnode);
+        txn.put(&mut self.txn_context(), key_ref, &before, &record);
         self.vnode(vnode)?.add_to_clock(dots.into_iter());
-        self.vnodes.put_dots(vnode, &mut batch);
-        self.disk.commit_numbered(batch, DurabilityLevel::Written);
-        self.disk
-            .mark_row_unwritten(KeyRef::new(vnode, bucket, key).row().into());
+        txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         Ok(true)
     }
 

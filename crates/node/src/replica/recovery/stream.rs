@@ -3,10 +3,12 @@
 
 use quorate_causal::Record;
 use quorate_protocol::{KeyRecord, Rejection, VnodeId};
+use quorate_storage::DurabilityLevel;
 
 use crate::replica::Replica;
 use crate::replica::rows::{KeyRef, meta, records};
-use crate::replica::write::merge::{MergeBatch, MergeResult, MergeSource};
+use crate::replica::txn::RecordTxn;
+use crate::replica::write::merge::{MergeResult, MergeSource};
 
 impl<W> Replica<W> {
     /// Merges whole records in ascending key order, and stores the resume position in the same
@@ -21,16 +23,16 @@ impl<W> Replica<W> {
     ) -> Result<(), Rejection> {
         self.vnode(id)?;
         let absent = self.count_leading_absent(id, records);
-        let mut changes = MergeBatch::default();
+        let mut txn = RecordTxn::new(id);
         let mut merged = 0;
         let result = records.iter().try_for_each(|theirs| {
             let key_ref = KeyRef::new(id, theirs.bucket, &theirs.key);
             // A record that cannot be decoded is corrupt at the sender.
             if let Ok(incoming) = Record::decode(&theirs.record) {
                 let result = if merged < absent {
-                    self.merge_into_absent(key_ref, &incoming, &mut changes)
+                    self.merge_into_absent(key_ref, &incoming, &mut txn)
                 } else {
-                    self.load_and_merge(key_ref, &incoming, MergeSource::Replica, &mut changes)
+                    self.load_and_merge(key_ref, &incoming, MergeSource::Replica, &mut txn)
                 };
                 match result {
                     Ok(_) | Err(Rejection::Corrupt(_)) => {}
@@ -41,9 +43,9 @@ impl<W> Replica<W> {
             Ok(())
         });
         if let Some(last) = records[..merged].last() {
-            meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), &mut changes.batch);
+            meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), txn.batch());
             let backlog_before = self.disk.backlog_bytes();
-            self.commit_merged(id, changes, MergeSource::Replica);
+            txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
             self.disk
                 .add_to_stream_backlog(self.disk.backlog_bytes() - backlog_before);
         }
@@ -73,7 +75,7 @@ impl<W> Replica<W> {
         &mut self,
         key_ref: KeyRef<'_>,
         incoming: &Record,
-        changes: &mut MergeBatch,
+        txn: &mut RecordTxn,
     ) -> Result<MergeResult, Rejection> {
         let removed =
             self.vnodes
@@ -85,7 +87,7 @@ impl<W> Replica<W> {
             &removed,
             incoming,
             MergeSource::Replica,
-            changes,
+            txn,
         )
     }
 }

@@ -4,13 +4,12 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, RecordDiff, Sibling, Union};
 use quorate_crdt::{is_missing_data, operation_ids};
 use quorate_protocol::{
     BucketId, KeyRecord, MergeRequest, MissingDependencies, Rejection, VnodeId,
 };
-use quorate_storage::{Batch, DurabilityLevel};
+use quorate_storage::DurabilityLevel;
 
 use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
@@ -19,6 +18,7 @@ use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, decode};
 use crate::replica::session::live_dots;
+use crate::replica::txn::RecordTxn;
 
 /// Where a record comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,14 +46,14 @@ impl MergeSource {
     fn is_write(self) -> bool {
         matches!(self, MergeSource::Write { .. } | MergeSource::Chosen)
     }
-}
 
-/// Merged records that are not committed yet.
-#[derive(Default)]
-pub(in crate::replica) struct MergeBatch {
-    pub(in crate::replica) batch: Batch,
-    /// The rows of the records that have changed.
-    rows: Vec<Bytes>,
+    /// How durable the merge must be before it is acknowledged.
+    pub(in crate::replica) fn durability(self) -> DurabilityLevel {
+        durability_level(matches!(
+            self,
+            MergeSource::Write { durable: true } | MergeSource::Chosen
+        ))
+    }
 }
 
 /// The result of merging an incoming record into a stored one.
@@ -133,7 +133,7 @@ impl<W> Replica<W> {
             // of them.
             self.check_space_for_all(merge, &incoming)?;
         }
-        let mut changes = MergeBatch::default();
+        let mut txn = RecordTxn::new(merge.vnode);
         let mut rejected = None;
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
             let key_ref = KeyRef::new(merge.vnode, change.bucket, &change.key);
@@ -148,10 +148,10 @@ impl<W> Replica<W> {
                             &removed,
                             incoming,
                             source,
-                            &mut changes,
+                            &mut txn,
                         )
                     }),
-                None => self.load_and_merge(key_ref, incoming, source, &mut changes),
+                None => self.load_and_merge(key_ref, incoming, source, &mut txn),
             };
             match merged {
                 Ok(merged) if merged.awaits_check => {
@@ -163,7 +163,7 @@ impl<W> Replica<W> {
                 Err(rejection) => rejected = Some(rejection),
             }
         }
-        let barrier = self.commit_merged(merge.vnode, changes, source);
+        let barrier = txn.commit(&mut self.txn_context(), source.durability());
         // Do not acknowledge the merge if this replica has not stored all of it.
         rejected.map_or(Ok(barrier), Err)
     }
@@ -195,9 +195,8 @@ impl<W> Replica<W> {
     ) -> Result<Record, Rejection> {
         let key_ref = KeyRef::new(vnode, theirs.bucket, &theirs.key);
         let incoming = decode(&theirs.record)?;
-        let mut unused_batch = MergeBatch::default();
-        let merged =
-            self.load_and_merge(key_ref, &incoming, MergeSource::DryRun, &mut unused_batch)?;
+        let mut unused = RecordTxn::new(vnode);
+        let merged = self.load_and_merge(key_ref, &incoming, MergeSource::DryRun, &mut unused)?;
         Ok(Arc::unwrap_or_clone(merged.record))
     }
 
@@ -211,56 +210,24 @@ impl<W> Replica<W> {
         incoming: &Record,
         source: MergeSource,
     ) -> Result<Record, Rejection> {
-        let mut changes = MergeBatch::default();
+        let mut txn = RecordTxn::new(id);
         let key_ref = KeyRef::new(id, bucket, key);
         let removed =
             self.vnodes
                 .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
-        let merged = self.merge_record(
-            key_ref,
-            record.into(),
-            &removed,
-            incoming,
-            source,
-            &mut changes,
-        )?;
-        self.commit_merged(id, changes, source);
+        let merged =
+            self.merge_record(key_ref, record.into(), &removed, incoming, source, &mut txn)?;
+        txn.commit(&mut self.txn_context(), source.durability());
         Ok(Arc::unwrap_or_clone(merged.record))
     }
 
-    /// Commits a batch of merged records. Returns the barrier for acknowledging the merge.
-    pub(in crate::replica) fn commit_merged(
-        &mut self,
-        id: VnodeId,
-        mut changes: MergeBatch,
-        source: MergeSource,
-    ) -> CommitBarrier {
-        self.vnodes.put_dots(id, &mut changes.batch);
-        // Even if nothing changed, the acknowledgement waits for the last commit, because the
-        // record that was already here may not be on disk yet. If the acknowledgement needs a sync,
-        // request one.
-        let level = durability_level(matches!(
-            source,
-            MergeSource::Write { durable: true } | MergeSource::Chosen
-        ));
-        if !changes.batch.is_empty() {
-            self.disk.commit_numbered(changes.batch, level);
-            for row in changes.rows {
-                self.disk.mark_row_unwritten(row);
-            }
-        } else if level == DurabilityLevel::Synced {
-            self.disk.request_sync();
-        }
-        self.disk.last_barrier(level)
-    }
-
-    /// Merges an incoming record into the stored one, and adds the result to `changes`.
+    /// Merges an incoming record into the stored one, and adds the result to `txn`.
     pub(in crate::replica) fn load_and_merge(
         &mut self,
         key_ref: KeyRef<'_>,
         incoming: &Record,
         source: MergeSource,
-        changes: &mut MergeBatch,
+        txn: &mut RecordTxn,
     ) -> Result<MergeResult, Rejection> {
         let record = if source.is_write() {
             self.take_record(key_ref)?
@@ -271,10 +238,10 @@ impl<W> Replica<W> {
         let removed =
             self.vnodes
                 .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
-        self.merge_record(key_ref, record, &removed, incoming, source, changes)
+        self.merge_record(key_ref, record, &removed, incoming, source, txn)
     }
 
-    /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
+    /// Merges an incoming record into one that was just loaded, and adds the result to `txn`.
     /// `already_removed` is the result of [`Vnodes::dots_with_residual_tombstones`].
     pub(in crate::replica) fn merge_record(
         &mut self,
@@ -283,13 +250,12 @@ impl<W> Replica<W> {
         already_removed: &DotSet,
         incoming: &Record,
         source: MergeSource,
-        changes: &mut MergeBatch,
+        txn: &mut RecordTxn,
     ) -> Result<MergeResult, Rejection> {
         let id = key_ref.vnode;
         let bucket = key_ref.bucket;
         let key = key_ref.key;
-        let row = Bytes::from(key_ref.row());
-        self.damage.check_removal_watch(&row, incoming);
+        self.damage.check_removal_watch(key_ref, incoming);
         let LoadedRecord {
             record: mut shared,
             large,
@@ -383,13 +349,12 @@ impl<W> Replica<W> {
                 _ => self.disk.reserve_exchange_space(key_ref, record)?,
             }
         }
-        let batch = &mut changes.batch;
         if changed {
+            let cx = &mut self.txn_context();
             match large.take() {
-                Some(state) => large = self.put_incremental(key_ref, state, record, &diff, batch),
-                None => self.put_record(id, bucket, key, &before, record, batch),
+                Some(state) => large = txn.put_incremental(cx, key_ref, state, record, &diff),
+                None => txn.put(cx, key_ref, &before, record),
             }
-            changes.rows.push(row);
         }
         let dots = self.vnodes.dots_mut(id).expect("they were just loaded");
         let merged: &Record = if must_wait { &candidate } else { incoming };

@@ -7,7 +7,6 @@ mod confirmed;
 pub(crate) mod extensions;
 pub(crate) mod merge;
 mod overwrite;
-mod store;
 
 use std::sync::Arc;
 
@@ -22,10 +21,11 @@ use crate::replica::disk::commits::CommitBarrier;
 use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
+use crate::replica::txn::RecordTxn;
 use crate::replica::units::BatchSize;
 use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
-use crate::replica::write::merge::{MergeBatch, MergeSource};
+use crate::replica::write::merge::MergeSource;
 
 /// A write as the coordinator passes it to its local vnode, which alone can create the dots.
 #[derive(Debug)]
@@ -162,21 +162,16 @@ impl<W> Replica<W> {
                 )?,
             ));
         }
-        let mut changes = MergeBatch::default();
+        let mut txn = RecordTxn::new(write.vnode);
         let mut written = Vec::with_capacity(key_changes.len());
         for ((key, change), (record, removed)) in write.keys.iter().zip(key_changes).zip(loaded) {
             let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
-            let merged = self.merge_record(
-                key_ref,
-                record,
-                &removed,
-                &change.record,
-                source,
-                &mut changes,
-            )?;
+            let merged =
+                self.merge_record(key_ref, record, &removed, &change.record, source, &mut txn)?;
             written.push(self.build_write_result(write.vnode, key, change, merged.record));
         }
-        Ok((self.commit_merged(write.vnode, changes, source), written))
+        let barrier = txn.commit(&mut self.txn_context(), source.durability());
+        Ok((barrier, written))
     }
 
     /// Computes the changes of a write. Also returns the records or headers into which they merge.
