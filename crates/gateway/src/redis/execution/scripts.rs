@@ -210,6 +210,9 @@ impl ScriptEngine {
                 Ok(Reply::Array(known.map(Reply::flag).collect()))
             }
             ("flush", [] | [_]) => {
+                // The siblings share the cache, and this node may have missed a revocation.
+                let ready = caller.backend.ready();
+                ready.map_err(|reason| Error::Loading(reason.into()))?;
                 self.with_cache(caller, std::mem::take);
                 Ok(Reply::ok())
             }
