@@ -252,7 +252,7 @@ async fn handle_request(
         Route::Repair => repair::handle_repair(backend, parts).await,
         Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
-        Route::Health => probes::liveness(gateway),
+        Route::Health => probes::liveness(gateway, parts),
         Route::Readiness => probes::readiness(gateway, parts),
         Route::OpenApi => Ok(openapi::respond()),
         Route::Console(file) => Ok(file.respond()),

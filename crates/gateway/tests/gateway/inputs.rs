@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{Request as HttpRequest, StatusCode};
 use bytes::Bytes;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Experiment, Limits, router};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Experiment, Limits, MachineProbe, router};
 use quorate_protocol::{Header, Quorum, Rejection, Request, Response};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
@@ -243,6 +243,10 @@ impl Backend for Cluster {
 
     fn ready(&self) -> Result<(), String> {
         Ok(())
+    }
+
+    fn probe_machine(&self, _: MachineProbe) -> Result<(), String> {
+        Err("another node of the process hangs".to_owned())
     }
 
     fn experiment(

@@ -6,11 +6,12 @@ use axum::response::Response as HttpResponse;
 
 use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::params;
 use crate::http::response::render;
 use crate::shared::backend::MachineProbe;
 
-pub(crate) fn liveness(gateway: &Gateway) -> Result<HttpResponse, Problem> {
-    let alive = if gateway.is_machine_address {
+pub(crate) fn liveness(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
+    let alive = if params::parse_probe(parts.uri.query())? || gateway.is_machine_address {
         gateway.backend.probe_machine(MachineProbe::NoneHangs)
     } else {
         Ok(())
@@ -19,13 +20,7 @@ pub(crate) fn liveness(gateway: &Gateway) -> Result<HttpResponse, Problem> {
 }
 
 pub(crate) fn readiness(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
-    let mut parameters = parts.uri.query().unwrap_or_default().split('&');
-    // Any other value means true, because a script must not mistake one ready node for all.
-    let needs_all = parameters.any(|parameter| match parameter.split_once('=') {
-        Some((name, value)) => name == "all" && value != "false",
-        None => parameter == "all",
-    });
-    let ready = if needs_all {
+    let ready = if params::parse_probe(parts.uri.query())? {
         gateway.backend.probe_machine(MachineProbe::AllReady)
     } else if gateway.is_machine_address {
         gateway.backend.probe_machine(MachineProbe::AnyReady)

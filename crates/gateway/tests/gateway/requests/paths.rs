@@ -164,6 +164,8 @@ async fn probes() {
         http.get(path).await.is(200);
     }
     http.get("/readyz?t=1&r=all").await.is(400);
+    http.get("/readyz?t=1&all").await.is(200);
+    http.get("/readyz?all=some").await.is(400);
     assert!(
         http.send_request("HEAD", "/readyz", &[], "")
             .await

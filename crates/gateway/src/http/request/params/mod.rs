@@ -354,6 +354,23 @@ pub(crate) fn parse_single(
     Ok(found)
 }
 
+/// Parses the query of a health probe, and returns whether it asks about all nodes of the process.
+/// Ignores parameters other than `all`.
+pub(crate) fn parse_probe(query: Option<&str>) -> Result<bool, ParamError> {
+    const NAME: &str = "all";
+    let mut all = None;
+    for (name, value) in decode_pairs(query).flatten() {
+        if name != NAME {
+            continue;
+        }
+        let value = value.is_empty() || ParamValue::new(NAME, &value).parse_boolean()?;
+        if all.replace(value).is_some() {
+            return Err(ParamError::Repeated { name: NAME });
+        }
+    }
+    Ok(all == Some(true))
+}
+
 /// Rejects parameters that have a meaning on any API route, and ignores all others.
 pub(crate) fn reject_api_parameters(query: Option<&str>) -> Result<(), Problem> {
     let is_known =

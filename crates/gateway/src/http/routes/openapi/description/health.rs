@@ -3,11 +3,18 @@
 use super::{PATH, problems};
 
 /// Liveness check
+///
+/// At a machine address, the check fails if the event loop of any node hangs.
 #[utoipa::path(
     get,
     path = "/healthz",
+    params((
+        "all" = Option<bool>,
+        Query,
+        description = "Checks every node of the process. The value may be omitted.",
+    )),
     security(),
-    responses((status = 200, description = "The process is alive. At a machine address, no node hangs.", body = String), problems::Probe),
+    responses((status = 200, description = "Alive.", body = String), problems::Probe),
 )]
 pub(super) fn get_health() {}
 
@@ -21,7 +28,7 @@ pub(super) fn get_health() {}
     params((
         "all" = Option<bool>,
         Query,
-        description = "Requires every node of the process to be ready. The value may be omitted.",
+        description = "Checks every node of the process. The value may be omitted.",
     )),
     security(),
     responses((status = 200, description = "Ready.", body = String), problems::Probe),
