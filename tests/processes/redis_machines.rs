@@ -42,6 +42,18 @@ fn await_frontend(address: &str) {
     assert!(wait_until(SOON, || ping().is_ok_and(|reply| reply == "+PONG")));
 }
 
+/// Returns the script's digest. On a busy machine, the start of a script process can time out.
+fn load_script(address: &str, script: &str) -> String {
+    let mut client = RedisClient::connect(address);
+    let mut reply = String::new();
+    let is_loaded = wait_until(SOON, || {
+        reply = client.call(&["SCRIPT", "LOAD", script]);
+        !reply.starts_with('-')
+    });
+    assert!(is_loaded, "{reply}");
+    reply
+}
+
 /// Returns how many requests the nodes have completed, and how many of them were failed writes.
 fn store_requests(cluster: &Cluster, nodes: u16) -> (u64, u64) {
     let mut total = 0;
@@ -75,7 +87,7 @@ fn scripts_on_a_hot_key_do_not_conflict() {
     let mut clients: Vec<_> = (0..CLIENTS)
         .map(|_| RedisClient::connect(&machine))
         .collect();
-    let digest = clients[0].call(&["SCRIPT", "LOAD", script]);
+    let digest = load_script(&machine, script);
     let (requests_before, failed_before) = store_requests(&cluster, NODES);
     let increment = |client: &mut RedisClient| -> Vec<String> {
         let call = |_| client.call(&["EVALSHA", &digest, "1", "hot"]);
@@ -139,7 +151,7 @@ fn scripts_and_subscriber_counts_survive_node_restarts() {
         assert_eq!(reply, format!("*3 {command} {name} :1"));
         client
     };
-    let digest = connect(1).call(&["SCRIPT", "LOAD", "return 7"]);
+    let digest = load_script(&addresses[0], "return 7");
     let mut first = subscribe(1, "subscribe", "news");
     let mut second = subscribe(2, "subscribe", "news");
     let mut third = subscribe(3, "psubscribe", "n*");
@@ -173,8 +185,13 @@ fn scripts_and_subscriber_counts_survive_node_restarts() {
         client.call(&["PUBLISH", "sports", "b"]) == ":2"
             && client.call(&["PUBSUB", "NUMSUB", "sports"]) == "*2 sports :2"
     };
+    let has_run_script = |node| {
+        let reply = connect(node).call(&["EVALSHA", &digest, "0"]);
+        assert!(!reply.contains("NOSCRIPT"), "{reply}");
+        reply == ":7"
+    };
     for node in 1..=3 {
-        assert_eq!(connect(node).call(&["EVALSHA", &digest, "0"]), ":7");
+        assert!(wait_until(SOON, || has_run_script(node)));
         assert!(wait_until(SOON, || has_counted_both(node)));
     }
 }

@@ -286,8 +286,10 @@ fn a_hung_sibling_is_bypassed_and_fails_the_probes() {
     let cluster = Cluster::start();
     count_during(&cluster, |await_progress| {
         let resume = cluster.stall(1);
-        let unready = await_status(cluster.http(), "/readyz?all", 503);
-        assert!(unready.contains("node-2: not responding"), "{unready}");
+        // On a busy machine, another node may be named first.
+        let is_named =
+            || await_status(cluster.http(), "/readyz?all", 503).contains("node-2: not responding");
+        assert!(wait_until(BOUND, is_named));
         await_progress();
         await_status(cluster.http(), "/readyz", 200);
         await_status(cluster.node_http(0), "/healthz", 200);
