@@ -21,21 +21,38 @@ fn node_imports_follow_the_layers() {
     assert_layers("node", &[], layers);
 }
 
-/// These modules share the state of one `Replica`. The test sees imports, but not calls of the
-/// replica's methods.
+/// The parts are below `Replica`, so they can neither name it nor call it. The algorithms above it
+/// add methods to it, and the test does not see their calls of each other.
 #[test]
 fn replica_imports_follow_the_layers() {
     let layers = &[
-        "Replica head large_counters notifications session units",
+        "head session units",
         "rows",
-        "record_cache",
-        "dots durability engine merkle prefetch read",
+        "disk",
+        "acceptors damage hint_store records vnodes",
+        "txn",
+        "Replica",
+        "load merkle read",
         "write",
         "deletion",
-        "vnode",
-        "acceptor fuzzing hints loader metadata recovery",
+        "consensus fuzzing hints loader recovery",
     ];
     assert_layers("node", &["replica"], layers);
+}
+
+#[test]
+fn only_a_record_transaction_stores_records() {
+    let mut callers = Vec::new();
+    for (file, path) in modules(&sources_of("node"), &[]) {
+        let source = fs::read_to_string(file).expect("the file is readable");
+        let imports_put = imports(&source, &path)
+            .iter()
+            .any(|import| *import == ["replica", "rows", "records", "put"]);
+        if imports_put || code_in(&source).contains("records::put(") {
+            callers.push(path.join("::"));
+        }
+    }
+    assert_eq!(callers, ["replica::txn"], "use `RecordTxn` instead");
 }
 
 /// Each access to a row needs its `Family`, and the module `keys` builds the keys of all rows.

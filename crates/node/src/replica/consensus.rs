@@ -27,12 +27,12 @@ impl<W> Replica<W> {
         Ok(())
     }
 
-    /// See [`Acceptors::vote`].
+    /// See `Acceptors::vote`.
     pub(crate) fn vote(&mut self, vnode: VnodeId, phase: &Phase) -> Result<Vote, Rejection> {
         self.acceptors.vote(&mut self.disk, vnode, phase)
     }
 
-    /// See [`Acceptors::merge_row`].
+    /// See `Acceptors::merge_row`.
     pub(crate) fn merge_acceptor_row(
         &mut self,
         vnode: VnodeId,
@@ -41,7 +41,7 @@ impl<W> Replica<W> {
         self.acceptors.merge_row(&mut self.disk, vnode, theirs)
     }
 
-    /// See [`Acceptors::reply_when_vote_synced`].
+    /// See `Acceptors::reply_when_vote_synced`.
     pub(crate) fn reply_when_vote_synced(
         &mut self,
         vnode: VnodeId,

@@ -24,7 +24,7 @@ impl<W> Replica<W> {
     }
 
     /// Stores the changes of a merge as hints for `target`. Pass the result to
-    /// [`Disk::wait_for`] before acknowledging the hints.
+    /// `Disk::wait_for` before acknowledging the hints.
     ///
     /// # Errors
     /// A rejection, if there is no room for the hints or the disk has failed. Then nothing is
@@ -190,7 +190,7 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Like [`HintStore::merge`], and notifies the listeners of the keys.
+    /// Like `HintStore::merge`, and notifies the listeners of the keys.
     fn merge_into_hints<'a>(
         &mut self,
         target: NodeId,

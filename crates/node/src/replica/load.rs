@@ -40,7 +40,7 @@ impl<W> Replica<W> {
     }
 
     /// Like [`Replica::load_record`], but takes a large record out of the cache. Return it with
-    /// [`RecordCache::insert`].
+    /// `RecordCache::insert`.
     pub(super) fn take_record(&mut self, key_ref: KeyRef<'_>) -> Result<LoadedRecord, Rejection> {
         self.vnode(key_ref.vnode)?;
         let row = key_ref.row();

@@ -7,7 +7,10 @@
 //!
 //! *Invariant:* only this module reads storage, builds batches and commits them.
 //!
-//! `docs/architecture.md` lists the submodules. Jobs that process many records run in time slices.
+//! [`Replica`] has the algorithms: write, merge, read, purge and repair. Its state is divided among
+//! *parts*, which have private fields and never see the replica. [`txn`] is the only way to store a
+//! record, and lists everything that happens then. Jobs that process many records run in time
+//! slices.
 
 pub(crate) mod acceptors;
 mod consensus;
@@ -56,6 +59,8 @@ pub(crate) use write::merge::MergeSource;
 pub(crate) use write::{VnodeWrite, WriteResult};
 
 /// The replica side of a node. `W` identifies a request that waits for the disk.
+///
+/// Other components call a part directly if the operation involves no other part.
 pub(crate) struct Replica<W> {
     pub(crate) disk: Disk<W>,
     pub(crate) vnodes: Vnodes,
@@ -83,12 +88,12 @@ impl<W> Replica<W> {
         let damage = Damage::new(disk.storage())?;
         let vnodes = Vnodes::new(disk.storage(), limits.clock_page_bytes)?;
         Ok(Replica {
-            damage,
-            vnodes,
-            acceptors: Acceptors::default(),
-            hints: HintStore::default(),
-            records: Records::new(limits),
             disk,
+            vnodes,
+            damage,
+            records: Records::new(limits),
+            hints: HintStore::default(),
+            acceptors: Acceptors::default(),
             rng,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
             wall_clock: WallClock::default(),

@@ -44,7 +44,7 @@ pub(crate) struct IndexPage {
 
 impl<W> Replica<W> {
     /// Merges tombstones, and returns those that this replica confirms, per key. Send the reply
-    /// with [`Disk::reply_after_group_commit`]. `obsolete` indicates for each key whether its
+    /// with `Disk::reply_after_group_commit`. `obsolete` indicates for each key whether its
     /// bucket generation has ended.
     pub(crate) fn confirm_tombstones(
         &mut self,
@@ -260,7 +260,7 @@ impl<W> Replica<W> {
     }
 
     /// Returns the next keys to garbage-collect (see [`Replica::scan_marked_tombstones`]). If the
-    /// vnode has none, removes it from [`Records::vnodes_with_tombstones`] and returns `None`.
+    /// vnode has none, removes it from `Records::vnodes_with_tombstones` and returns `None`.
     pub(crate) fn next_gc_page(
         &mut self,
         vnode: VnodeId,
@@ -399,7 +399,7 @@ impl<W> Replica<W> {
         Ok((found, page.next))
     }
 
-    /// See [`Vnodes::key_residual_tombstones`].
+    /// See `Vnodes::key_residual_tombstones`.
     pub(crate) fn key_residual_tombstones(
         &self,
         vnode: VnodeId,
@@ -410,7 +410,7 @@ impl<W> Replica<W> {
             .key_residual_tombstones(self.disk.storage(), vnode, bucket, key)
     }
 
-    /// See [`Vnodes::record_completed_exchange`].
+    /// See `Vnodes::record_completed_exchange`.
     pub(crate) fn record_completed_exchange(
         &mut self,
         id: VnodeId,
@@ -422,7 +422,7 @@ impl<W> Replica<W> {
             .record_completed_exchange(&mut self.disk, id, other, theirs, others)
     }
 
-    /// See [`Vnodes::trim_residual_tombstones`].
+    /// See `Vnodes::trim_residual_tombstones`.
     pub(crate) fn trim_residual_tombstones(
         &mut self,
         is_obsolete: impl Fn(&OwnedKey) -> bool,
@@ -431,7 +431,7 @@ impl<W> Replica<W> {
             .trim_residual_tombstones(&mut self.disk, is_obsolete)
     }
 
-    /// See [`Records::load_vnodes_with_tombstones`].
+    /// See `Records::load_vnodes_with_tombstones`.
     pub(crate) fn load_vnodes_with_tombstones(
         &mut self,
         local_vnodes: Vec<VnodeId>,

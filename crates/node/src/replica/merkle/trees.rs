@@ -120,13 +120,13 @@ impl<W> Replica<W> {
         }
     }
 
-    /// See [`Vnodes::store_hashes`].
+    /// See `Vnodes::store_hashes`.
     pub(crate) fn store_hashes(&mut self, vnodes: &[VnodeId]) {
         self.vnodes
             .store_hashes(&mut self.disk, &mut self.rng, vnodes)
     }
 
-    /// See [`Vnodes::load_stored_hashes`].
+    /// See `Vnodes::load_stored_hashes`.
     pub(crate) fn load_stored_hashes(&mut self, vnodes: &[VnodeId]) {
         self.vnodes.load_stored_hashes(&mut self.disk, vnodes)
     }

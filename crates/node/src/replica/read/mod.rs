@@ -37,7 +37,7 @@ fn checksum(encoded: &[u8]) -> u128 {
 
 impl<W> Replica<W> {
     /// Replies to a read. Returns the reply immediately if the record's last commit is on disk.
-    /// Otherwise, [`Disk::advance`] releases it later.
+    /// Otherwise, `Disk::advance` releases it later.
     ///
     /// Without this wait, a client could read and delete a value that is not on disk yet. If the
     /// replica then lost power, it would lose both that value and the tombstone of the older value

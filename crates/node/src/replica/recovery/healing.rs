@@ -22,7 +22,7 @@ use crate::replica::txn::RecordTxn;
 use crate::replica::write::merge::MergeSource;
 
 impl<W> Replica<W> {
-    /// Like [`Vnodes::check`], but also rejects a key whose record is corrupt.
+    /// Like `Vnodes::check`, but also rejects a key whose record is corrupt.
     pub(crate) fn check_key(
         &mut self,
         permission: Permission,
@@ -304,17 +304,17 @@ impl<W> Replica<W> {
         Ok(true)
     }
 
-    /// See [`Vnodes::adopt`].
+    /// See `Vnodes::adopt`.
     pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Rejection> {
         self.vnodes.adopt(&mut self.disk, vnode, theirs)
     }
 
-    /// See [`Vnodes::mark_incomplete`].
+    /// See `Vnodes::mark_incomplete`.
     pub(crate) fn mark_incomplete(&mut self, vnodes: &[VnodeId]) {
         self.vnodes.mark_incomplete(&mut self.disk, vnodes)
     }
 
-    /// See [`Vnodes::mark_complete`].
+    /// See `Vnodes::mark_complete`.
     pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
         self.vnodes.mark_complete(&mut self.disk, vnode)
     }

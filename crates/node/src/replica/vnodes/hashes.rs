@@ -167,7 +167,7 @@ impl Vnodes {
         }
     }
 
-    /// Whether [`Replica::load_hashes`] has work to do. A vnode that is being scrubbed is left to
+    /// Whether [`Vnodes::load_hashes`] has work to do. A vnode that is being scrubbed is left to
     /// the scrub, which runs at a lower rate.
     pub(crate) fn needs_hash_load(&self, id: VnodeId, units: usize) -> bool {
         let vnode = self.by_id.get(&id);
@@ -177,7 +177,7 @@ impl Vnodes {
         })
     }
 
-    /// The rows that the next [`Replica::load_hashes`] reads.
+    /// The rows that the next [`Vnodes::load_hashes`] reads.
     pub(crate) fn hash_prefetch_targets(&self, id: VnodeId, units: usize) -> PrefetchTarget {
         let loading = self
             .by_id
@@ -187,7 +187,7 @@ impl Vnodes {
         leaves::prefetch_targets(leaves::vnode_bounds(id).resumed_at(from), units)
     }
 
-    /// The rows that the next [`Replica::load_root`] reads, if anything.
+    /// The rows that the next load of a vnode's root hash reads, if any.
     pub(crate) fn root_prefetch_targets(
         &self,
         id: VnodeId,

@@ -17,7 +17,7 @@
 //!
 //! A replica that missed some overwrites of a key never sees their dots, because no replica has
 //! those values any more. To avoid retaining the counters forever, it runs anti-entropy with all
-//! other replicas ([`Replica::record_completed_exchange`]). If two of them have seen a dot, and
+//! other replicas ([`Vnodes::record_completed_exchange`]). If two of them have seen a dot, and
 //! none has a value that this replica lacks, then that dot's value was removed, whichever key it
 //! belonged to. The replica then *adopts* the dot, that is, counts it as seen, so its clock rejects
 //! any delayed duplicate.
@@ -198,13 +198,13 @@ impl Vnodes {
         comparison.is_some_and(|comparison| !comparison.equal_to.contains(&other))
     }
 
-    /// The rows that the next [`Replica::trim_residual_tombstones`] reads.
+    /// The rows that the next [`Vnodes::trim_residual_tombstones`] reads.
     pub(crate) fn trim_prefetch_targets(&self) -> PrefetchTarget {
         let bounds = residual::all().resumed_at(self.trimmed.as_deref());
         residual::prefetch_targets(bounds, TRIM_BATCH_MAX)
     }
 
-    /// The rows that [`Replica::scan_all_tombstones`] reads.
+    /// The rows that a scan of all of a vnode's tombstones reads, including the residual ones.
     pub(crate) fn tombstone_prefetch_targets(
         &self,
         vnode: VnodeId,

@@ -36,7 +36,7 @@ pub(crate) enum MergeSource {
     /// are stored.
     Replica,
     /// Like [`MergeSource::Replica`], from the partner in an exchange that this node started. Its
-    /// values are live there, so [`Vnodes::peer_seen`] does not reject them.
+    /// values are live there, so `Vnodes::peer_seen` does not reject them.
     OwnExchange,
     /// Like [`MergeSource::Replica`], but the replica stores nothing, and its clock gets no dots.
     DryRun,
@@ -68,7 +68,7 @@ pub(in crate::replica) struct MergeResult {
 
 impl<W> Replica<W> {
     /// Merges the changes that a coordinator has sent, in one commit. Pass the result to
-    /// [`Disk::wait_for`] before acknowledging the merge.
+    /// `Disk::wait_for` before acknowledging the merge.
     ///
     /// # Errors
     /// Returns a rejection. Some of the changes may have been stored, and the others will arrive
@@ -242,7 +242,7 @@ impl<W> Replica<W> {
     }
 
     /// Merges an incoming record into one that was just loaded, and adds the result to `txn`.
-    /// `already_removed` is the result of [`Vnodes::dots_with_residual_tombstones`].
+    /// `already_removed` is the result of `Vnodes::dots_with_residual_tombstones`.
     pub(in crate::replica) fn merge_record(
         &mut self,
         key_ref: KeyRef<'_>,
