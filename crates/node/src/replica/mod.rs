@@ -30,6 +30,8 @@ mod records;
 pub(crate) mod recovery;
 pub(crate) mod rows;
 pub(crate) mod session;
+#[cfg(test)]
+mod tests;
 mod txn;
 pub(crate) mod units;
 pub(crate) mod vnodes;

@@ -209,3 +209,6 @@ impl Acceptors {
         stalled
     }
 }
+
+#[cfg(test)]
+mod tests;

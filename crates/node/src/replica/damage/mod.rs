@@ -44,3 +44,6 @@ impl Damage {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -94,3 +94,6 @@ impl<W> Disk<W> {
         self.storage
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -196,3 +196,6 @@ impl HintStore {
         Some(vnode)
     }
 }
+
+#[cfg(test)]
+mod tests;

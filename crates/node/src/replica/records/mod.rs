@@ -190,3 +190,6 @@ impl Records {
         self.vnodes_with_tombstones.remove(&vnode);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -214,3 +214,6 @@ impl RecordTxn {
         cx.disk.last_barrier(level)
     }
 }
+
+#[cfg(test)]
+mod tests;

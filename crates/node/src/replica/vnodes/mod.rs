@@ -258,3 +258,6 @@ impl Vnodes {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;
