@@ -458,6 +458,7 @@ impl<T> AdmissionController<T> {
     fn release(&mut self, number: u64) -> Option<Time> {
         let (began, permit) = self.in_flight.remove(&number)?;
         self.in_flight_weight -= permit.weight;
+        debug_assert!(!self.in_flight.is_empty() || self.in_flight_weight == 0);
         let usage = self.usages.get_mut(&permit.class)?;
         usage.in_flight -= permit.weight;
         usage.requests += 1;
@@ -480,6 +481,18 @@ impl<T> AdmissionController<T> {
                 let is_active = usage.requests > 0 || usage.in_flight > 0 || usage.queued_bytes > 0;
                 is_active || now < usage.sheds_until
             });
+            let usages = self.usages.values();
+            debug_assert_eq!(
+                self.queued_bytes,
+                usages
+                    .clone()
+                    .map(|usage| usage.queued_bytes)
+                    .sum::<usize>()
+            );
+            debug_assert_eq!(
+                self.in_flight_weight,
+                usages.map(|usage| usage.in_flight).sum::<usize>()
+            );
         }
     }
 

@@ -133,6 +133,8 @@ impl ParkedQueue {
         }
         self.deadlines.remove(&(entry.deadline, number));
         self.bytes -= entry.bytes;
+        debug_assert_eq!(self.deadlines.len(), self.entries.len());
+        debug_assert!(!self.entries.is_empty() || (self.bytes == 0 && self.by_row.is_empty()));
         Some(entry)
     }
 }

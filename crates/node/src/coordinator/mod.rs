@@ -158,6 +158,31 @@ impl Coordinator {
         self.requests.insert(id, state);
     }
 
+    /// Compares the totals that are adjusted incrementally with the requests. To keep this cheap,
+    /// it does nothing while many requests are in flight. A wrong total outlasts them.
+    pub(crate) fn debug_assert_totals(&self) {
+        const REQUESTS_MAX: usize = 16;
+        if !cfg!(debug_assertions) || self.requests.len() > REQUESTS_MAX {
+            return;
+        }
+        let mut bytes = 0;
+        let mut hint_writes = 0;
+        for state in self.requests.values() {
+            bytes += state.kind.bytes();
+            if let RequestKind::Write(write) = &state.kind {
+                hint_writes += write.hints_outstanding();
+            }
+        }
+        debug_assert_eq!(self.bytes_in_flight, bytes);
+        debug_assert_eq!(self.hint_writes, hint_writes);
+        debug_assert!(
+            self.follow_ups
+                .values()
+                .all(|(id, _)| self.requests.contains_key(id)),
+            "a follow-up ends with its request"
+        );
+    }
+
     /// The number of in-flight requests.
     pub(crate) fn in_flight(&self) -> usize {
         self.requests.len()

@@ -199,6 +199,7 @@ impl Node {
         self.cx.begin_input(now, out);
         self.dispatch(input);
         self.cx.end_input(out);
+        self.coordinator.debug_assert_totals();
     }
 
     fn dispatch(&mut self, input: Input) {

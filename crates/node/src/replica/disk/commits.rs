@@ -54,6 +54,7 @@ impl Backlog {
         while let Some((_, bytes)) = pop_up_to(&mut self.commits, written) {
             self.bytes -= bytes;
         }
+        debug_assert!(!self.commits.is_empty() || self.bytes == 0);
     }
 }
 
@@ -196,6 +197,7 @@ impl<W> CommitTracker<W> {
                 entry.remove();
             }
         }
+        debug_assert_eq!(self.rows.is_empty(), self.unwritten.is_empty());
         while let Some(replies) = self.replies_when_written.first_entry() {
             if *replies.key() > durable_up_to.written {
                 break;

@@ -133,6 +133,7 @@ impl RecordCache {
         let entry = self.entries.remove(row)?;
         self.by_last_use.remove(&entry.last_use);
         self.stats.bytes -= entry.bytes;
+        debug_assert_eq!(self.entries.is_empty(), self.stats.bytes == 0);
         Some(entry.loaded)
     }
 
@@ -161,6 +162,8 @@ impl RecordCache {
                 last_use: self.uses,
             },
         );
+        debug_assert_eq!(self.by_last_use.len(), self.entries.len());
+        debug_assert!(self.stats.bytes <= self.bytes_max);
     }
 
     /// Counts an operation on a large record, depending on whether the index produced its result.
