@@ -99,7 +99,7 @@ impl<W> Replica<W> {
         let smaller = strip_confirmed_expired_data(&record, &dots, DATA_BYTES_MIN)?;
         let before = RecordIndexInfo::from_record(&record);
         let key_ref = KeyRef::new(vnode, *bucket, key);
-        let mut txn = RecordTxn::new(vnode).without_read_barrier();
+        let mut txn = RecordTxn::new(vnode);
         txn.put(&mut self.txn_context(), key_ref, &before, &smaller);
         txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
         Some(payload_bytes(&smaller, &dots))

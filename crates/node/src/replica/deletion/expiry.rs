@@ -118,7 +118,7 @@ impl<W> Replica<W> {
             // If the index cannot be read now, the next sweep tries again.
             Err(_) => return false,
         };
-        let mut txn = RecordTxn::across_vnodes().without_read_barrier();
+        let mut txn = RecordTxn::across_vnodes();
         let mut seen: BTreeSet<Vec<u8>> = BTreeSet::new();
         let mut units = units.max(1);
         let mut has_more = rows.len() >= rows_max;

@@ -51,7 +51,6 @@ pub(super) struct RecordTxn {
     vnode: Option<VnodeId>,
     /// The rows of the records in `batch`.
     rows: Vec<Bytes>,
-    skips_read_barrier: bool,
     skips_commit_number: bool,
 }
 
@@ -67,12 +66,6 @@ impl RecordTxn {
     /// Begins a transaction on records of any vnodes. It must not change a dot clock.
     pub(super) fn across_vnodes() -> Self {
         RecordTxn::default()
-    }
-
-    /// Lets reads return the records before they are written.
-    pub(super) fn without_read_barrier(mut self) -> Self {
-        self.skips_read_barrier = true;
-        self
     }
 
     /// Leaves the commit out of rollback detection, and skips it after a disk failure.
@@ -183,9 +176,7 @@ impl RecordTxn {
             cx.vnodes
                 .on_values_changed(leaf, before.digest(), stored.shape.digest());
         }
-        if !self.skips_read_barrier {
-            self.rows.push(key_ref.row().into());
-        }
+        self.rows.push(key_ref.row().into());
         stored
     }
 
