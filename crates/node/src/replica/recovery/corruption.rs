@@ -111,7 +111,7 @@ impl<W> Replica<W> {
     pub(crate) fn forget_corrupt_key(&mut self, owned_key: &OwnedKey) {
         let (vnode, bucket, key) = owned_key;
         let key_ref = KeyRef::new(*vnode, *bucket, key);
-        let mut txn = RecordTxn::new(*vnode).without_commit_number();
+        let mut txn = RecordTxn::new(*vnode);
         let empty = Record::new();
         let removed = txn.replace_damaged(&mut self.txn_context(), key_ref, &empty, &empty);
         if removed.is_ok() {

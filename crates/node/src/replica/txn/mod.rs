@@ -51,7 +51,6 @@ pub(super) struct RecordTxn {
     vnode: Option<VnodeId>,
     /// The rows of the records in `batch`.
     rows: Vec<Bytes>,
-    skips_commit_number: bool,
 }
 
 impl RecordTxn {
@@ -66,12 +65,6 @@ impl RecordTxn {
     /// Begins a transaction on records of any vnodes. It must not change a dot clock.
     pub(super) fn across_vnodes() -> Self {
         RecordTxn::default()
-    }
-
-    /// Leaves the commit out of rollback detection, and skips it after a disk failure.
-    pub(super) fn without_commit_number(mut self) -> Self {
-        self.skips_commit_number = true;
-        self
     }
 
     /// The batch, for other rows that must be committed with the records.
@@ -192,9 +185,7 @@ impl RecordTxn {
         if let Some(vnode) = self.vnode {
             cx.vnodes.put_dots(vnode, &mut self.batch);
         }
-        if self.skips_commit_number {
-            let _ = cx.disk.commit(self.batch);
-        } else if !self.batch.is_empty() {
+        if !self.batch.is_empty() {
             cx.disk.commit_numbered(self.batch, level);
             for row in self.rows {
                 cx.disk.mark_row_unwritten(row);
