@@ -102,9 +102,7 @@ impl Vnodes {
         let vnode = self.by_id.entry(id).or_default();
         if let DotsLoadState::Unused = vnode.dots {
             vnode.dots = match VnodeDots::load(storage, id) {
-                Ok(dots) => {
-                    DotsLoadState::Loaded(Box::new(dots.split_above(self.clock_page_bytes)))
-                }
+                Ok(dots) => DotsLoadState::loaded(dots, self.clock_page_bytes),
                 Err(StorageError::Corrupt { .. }) => {
                     self.awaiting_rebuild.insert(id);
                     DotsLoadState::Unreadable
@@ -126,7 +124,7 @@ impl Vnodes {
     ) -> Result<(), Rejection> {
         if self.dots(id).is_none() {
             let dots = VnodeDots::load(storage, id).map_err(|e| unreadable(&e))?;
-            self.state(id).dots = DotsLoadState::Loaded(Box::new(dots));
+            self.state(id).dots = DotsLoadState::loaded(dots, self.clock_page_bytes);
         }
         Ok(())
     }
@@ -254,7 +252,7 @@ impl Vnodes {
         dots.rebuild(found);
         dots.put_rows(&mut batch);
         disk.commit_numbered(batch, DurabilityLevel::Written);
-        self.state(id).dots = DotsLoadState::Loaded(Box::new(dots));
+        self.state(id).dots = DotsLoadState::loaded(dots, self.clock_page_bytes);
         Ok(())
     }
 }

@@ -39,6 +39,13 @@ pub(super) enum DotsLoadState {
     Unreadable,
 }
 
+impl DotsLoadState {
+    /// Takes dots into use. Their pages are split above `page_bytes` from now on.
+    pub(super) fn loaded(dots: VnodeDots, page_bytes: usize) -> Self {
+        DotsLoadState::Loaded(Box::new(dots.split_above(page_bytes)))
+    }
+}
+
 impl Vnode {
     /// Returns the vnode's dots, or `None` if they are not loaded or the clock is corrupt.
     pub(super) fn dots(&self) -> Option<&VnodeDots> {
