@@ -11,26 +11,29 @@
 //! the merge (decision 9).
 
 mod consistency;
+mod parse;
 mod superseded;
+mod table;
 mod updates;
 
 use bytes::Bytes;
-use quorate_ring::{
-    DEFAULT_REPLICAS, Keyspace, KeyspaceId, LayoutError, MAX_REPLICATION_FACTOR,
-    is_user_keyspace_name,
-};
+use quorate_ring::{DEFAULT_REPLICAS, Keyspace, LayoutError};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::expiry::{ExpirySpec, TtlError, format_ttl};
+use crate::expiry::format_ttl;
 use crate::ids::BucketId;
 use crate::quorum::Quorum;
 
 pub use consistency::Consistency;
 pub use superseded::SupersededGenerations;
-pub use updates::{PropertyUpdates, UpdateStamp};
+pub use table::{
+    BucketDescription, PROPERTIES, Properties, PropertyChanges, PropertyUpdates,
+    unset_property_text,
+};
+pub use updates::UpdateStamp;
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
@@ -154,48 +157,6 @@ impl std::fmt::Display for BucketKind {
     }
 }
 
-/// The properties of a bucket. `None` means the cluster's default.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct Properties {
-    /// The data type of the bucket's values. Fixed at creation.
-    pub kind: BucketKind,
-    /// The initial replication factor of the bucket's [`Keyspace`]. Fixed at creation.
-    pub n: Option<u8>,
-    /// The initial regions of the bucket's [`Keyspace`]. Fixed at creation.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub regions: Option<Vec<String>>,
-    /// The number of replicas that must respond to a read.
-    pub r: Option<Quorum>,
-    /// The number of replicas that must accept a write.
-    pub w: Option<Quorum>,
-    /// The minimum number of primaries in the read quorum.
-    pub pr: Option<Quorum>,
-    /// The minimum number of primaries in the write quorum.
-    pub pw: Option<Quorum>,
-    /// The number of replicas that must have synced a write to disk.
-    pub dw: Option<Quorum>,
-    /// The maximum number of siblings that a key may have after a put.
-    pub max_siblings: Option<u32>,
-    /// The time to live of values whose put does not set one, in milliseconds. `None` means that
-    /// they never expire.
-    pub ttl_ms: Option<u64>,
-    /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
-    pub sloppy: Option<bool>,
-    /// Whether conditional writes are serialized per region instead of cluster-wide. See
-    /// [`BucketDescription::local_conditions`].
-    pub local_conditions: bool,
-    /// The key group separator. Fixed at creation.
-    pub group_by: Option<String>,
-    /// The consistency model. Fixed at creation.
-    pub consistency: Consistency,
-    /// The name of the bucket's [`Keyspace`], if the client specified one. Fixed at creation.
-    pub keyspace_name: Option<String>,
-    /// A salt for the bucket's [`Keyspace`]. It distinguishes the keyspace from older ones that had
-    /// the same initial properties but whose replication has since changed. Fixed at creation.
-    pub keyspace_salt: u16,
-}
-
 impl Properties {
     /// The keyspace of the bucket. `default_n` applies if the bucket has no `n`.
     ///
@@ -268,6 +229,14 @@ impl BucketEntry {
         }
     }
 
+    /// Returns the [initial properties](BucketEntry::properties) with all updates applied.
+    #[must_use]
+    pub fn current_properties(&self) -> Option<Properties> {
+        let mut current = self.properties.clone()?;
+        self.updates.apply_to(&mut current);
+        Some(current)
+    }
+
     /// Whether a client has created the bucket explicitly, and has not dropped it since.
     #[must_use]
     pub fn is_created(&self) -> bool {
@@ -313,69 +282,6 @@ impl BucketEntry {
     }
 }
 
-/// Requested changes to a bucket's properties. `None` leaves a property unchanged.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct PropertyChanges {
-    /// The data type of the bucket's values. It cannot be changed for an existing bucket.
-    pub kind: Option<BucketKind>,
-    /// The replication factor per region. For an existing bucket, it must match the current value.
-    pub n: Option<u8>,
-    /// The regions that have replicas. For an existing bucket, they must match the current regions.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub regions: Option<Vec<String>>,
-    /// The new default read quorum.
-    pub r: Option<Quorum>,
-    /// The new default write quorum.
-    pub w: Option<Quorum>,
-    /// The new default primary read quorum.
-    pub pr: Option<Quorum>,
-    /// The new default primary write quorum.
-    pub pw: Option<Quorum>,
-    /// The new default durable write quorum.
-    pub dw: Option<Quorum>,
-    /// The new limit on siblings per key.
-    pub max_siblings: Option<u32>,
-    /// The new default TTL, which applies to subsequent puts. [`ExpirySpec::Unlimited`] removes the
-    /// bucket's TTL.
-    pub ttl: Option<ExpirySpec>,
-    /// Whether requests use sloppy quorums by default.
-    pub sloppy: Option<bool>,
-    /// Whether conditional writes are serialized per region instead of cluster-wide.
-    pub local_conditions: Option<bool>,
-    /// The key group separator. Empty for a bucket without groups. It cannot be changed for an
-    /// existing bucket.
-    pub group_by: Option<String>,
-    /// The consistency model. It cannot be changed for an existing bucket.
-    pub consistency: Option<Consistency>,
-    /// The keyspace name. The first bucket that uses a name creates that keyspace. An existing
-    /// bucket cannot move to another keyspace.
-    pub keyspace: Option<String>,
-    /// Whether an update may be acknowledged while regions are unreachable, at the risk that a
-    /// concurrent change in those regions undoes it. This request option is not stored, and applies
-    /// only to a bucket's first generation.
-    pub skip_unreachable_regions: bool,
-}
-
-/// The user-facing names of all bucket properties.
-pub const PROPERTIES: [&str; 15] = [
-    "kind",
-    "consistency",
-    "group_by",
-    "keyspace",
-    "n",
-    "regions",
-    "r",
-    "w",
-    "pr",
-    "pw",
-    "dw",
-    "ttl",
-    "max_siblings",
-    "sloppy",
-    "local_conditions",
-];
-
 impl PropertyChanges {
     /// Whether no property is given.
     #[must_use]
@@ -385,69 +291,6 @@ impl PropertyChanges {
             ..PropertyChanges::default()
         };
         *self == empty
-    }
-
-    /// Sets the property `name` from user input: a number, a quorum, a comma-separated list of
-    /// regions, or a duration.
-    ///
-    /// # Errors
-    /// Returns an error message if the property is unknown or the value is invalid.
-    pub fn set(&mut self, name: &str, text: &str) -> Result<(), String> {
-        let number = |min: u32, max: u32| match text.parse::<u32>() {
-            Ok(number) if (min..=max).contains(&number) => Ok(number),
-            _ => Err(format!(
-                "invalid {name}={text}: expected a number from {min} to {max}"
-            )),
-        };
-        let quorum = || {
-            text.parse::<Quorum>()
-                .map_err(|error| format!("{name}: {error}"))
-        };
-        let boolean = || match text {
-            "true" => Ok(true),
-            "false" => Ok(false),
-            _ => Err(format!("invalid {name}={text}: expected true or false")),
-        };
-        match name {
-            "kind" => self.kind = Some(text.parse()?),
-            "consistency" => self.consistency = Some(text.parse()?),
-            "group_by" if text.len() > GROUP_BY_BYTES_MAX => {
-                return Err(format!(
-                    "group_by separator too long: {} bytes (limit {GROUP_BY_BYTES_MAX})",
-                    text.len()
-                ));
-            }
-            "group_by" if text == "none" => self.group_by = Some(String::new()),
-            "group_by" => self.group_by = Some(text.to_owned()),
-            "keyspace" => self.keyspace = Some(text.to_owned()),
-            "n" => self.n = Some(number(1, u32::from(MAX_REPLICATION_FACTOR))? as u8),
-            "regions" => {
-                let regions = text.split(',').map(str::trim).map(str::to_owned);
-                self.regions = Some(regions.collect());
-            }
-            "r" => self.r = Some(quorum()?),
-            "w" => self.w = Some(quorum()?),
-            "pr" => self.pr = Some(quorum()?),
-            "pw" => self.pw = Some(quorum()?),
-            "dw" => self.dw = Some(quorum()?),
-            "max_siblings" => self.max_siblings = Some(number(1, SIBLINGS_SETTING_MAX)?),
-            "sloppy" => self.sloppy = Some(boolean()?),
-            "local_conditions" => self.local_conditions = Some(boolean()?),
-            "ttl" => {
-                self.ttl = Some(ExpirySpec::parse(text).map_err(|error| match error {
-                    TtlError::Malformed => format!("invalid ttl={text}: expected {error}"),
-                    TtlError::OutOfBounds => format!("invalid ttl={text}: {error}"),
-                })?);
-            }
-            _ => {
-                return Err(format!(
-                    "unknown bucket property '{name}': version {} supports {}",
-                    env!("CARGO_PKG_VERSION"),
-                    PROPERTIES.join(", ")
-                ));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -478,50 +321,6 @@ impl BucketDescription {
     #[must_use]
     pub fn has_own_properties(&self) -> bool {
         self.has_fixed_kind() || self.regions.is_some() || self.n != DEFAULT_REPLICAS
-    }
-
-    /// Returns the properties by name, in the form that [`PropertyChanges::set`] parses. Unset
-    /// properties are omitted.
-    ///
-    /// A newly added property must also be omitted when unset, because backups and exports contain
-    /// this list, and older releases reject unknown names.
-    #[must_use]
-    pub fn properties(&self) -> Vec<(&'static str, String)> {
-        let mut properties = vec![("kind", self.kind.clone()), ("n", self.n.to_string())];
-        if self.consistency.is_linearizable() {
-            properties.push(("consistency", self.consistency.to_string()));
-        }
-        if let Some(separator) = &self.group_by {
-            properties.push(("group_by", separator.clone()));
-        }
-        if is_user_keyspace_name(&self.keyspace) {
-            properties.push(("keyspace", self.keyspace.clone()));
-        }
-        if let Some(regions) = &self.regions {
-            properties.push(("regions", regions.join(",")));
-        }
-        let quorums = [
-            ("r", &self.r),
-            ("w", &self.w),
-            ("pr", &self.pr),
-            ("pw", &self.pw),
-            ("dw", &self.dw),
-        ];
-        properties.extend(quorums.map(|(name, quorum)| (name, quorum.clone())));
-        if let Some(ttl) = self.ttl_ms {
-            properties.push(("ttl", format_ttl(ttl)));
-        }
-        if self.has_siblings() {
-            // Clamp the value, because the cluster's default may exceed the highest `max_siblings`
-            // that a bucket may set.
-            let max_siblings = self.max_siblings.min(SIBLINGS_SETTING_MAX);
-            properties.push(("max_siblings", max_siblings.to_string()));
-        }
-        properties.push(("sloppy", self.sloppy.to_string()));
-        if self.local_conditions {
-            properties.push(("local_conditions", true.to_string()));
-        }
-        properties
     }
 }
 
@@ -599,27 +398,52 @@ impl Serialize for JsonQuorum<'_> {
 
 impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
     fn from(bucket: &'a BucketDescription) -> Self {
+        // No `..`, so that a new property must be added to the document.
+        let BucketDescription {
+            name,
+            generation,
+            version,
+            created,
+            kind,
+            n,
+            regions,
+            r,
+            w,
+            pr,
+            pw,
+            dw,
+            max_siblings,
+            ttl_ms,
+            sloppy,
+            local_conditions,
+            group_by,
+            consistency,
+            keyspace,
+            keyspace_id: _,
+            home,
+            accepts_writes: _,
+        } = bucket;
         BucketDocument {
-            name: &bucket.name,
-            created: bucket.created,
-            generation: bucket.generation,
-            version: bucket.version,
-            kind: &bucket.kind,
-            consistency: bucket.consistency,
-            group_by: bucket.group_by.as_deref(),
-            keyspace: &bucket.keyspace,
-            n: bucket.n,
-            regions: bucket.regions.as_deref(),
-            home: bucket.home.as_deref(),
-            r: JsonQuorum(&bucket.r),
-            w: JsonQuorum(&bucket.w),
-            pr: JsonQuorum(&bucket.pr),
-            pw: JsonQuorum(&bucket.pw),
-            dw: JsonQuorum(&bucket.dw),
-            ttl: bucket.ttl_ms.map(format_ttl),
-            max_siblings: bucket.has_siblings().then_some(bucket.max_siblings),
-            sloppy: bucket.sloppy,
-            local_conditions: bucket.local_conditions,
+            name,
+            created: *created,
+            generation: *generation,
+            version: *version,
+            kind,
+            consistency: *consistency,
+            group_by: group_by.as_deref(),
+            keyspace,
+            n: *n,
+            regions: regions.as_deref(),
+            home: home.as_deref(),
+            r: JsonQuorum(r),
+            w: JsonQuorum(w),
+            pr: JsonQuorum(pr),
+            pw: JsonQuorum(pw),
+            dw: JsonQuorum(dw),
+            ttl: ttl_ms.map(format_ttl),
+            max_siblings: bucket.has_siblings().then_some(*max_siblings),
+            sloppy: *sloppy,
+            local_conditions: *local_conditions,
         }
     }
 }
@@ -667,65 +491,4 @@ pub struct BucketRequest {
     pub bucket: String,
     /// The action.
     pub action: BucketAction,
-}
-
-/// A bucket as clients see it: its properties with the defaults filled in.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct BucketDescription {
-    /// The bucket name.
-    pub name: String,
-    /// The bucket's generation, starting at 0. Dropping the bucket increases it, and creating the
-    /// bucket may do so too.
-    pub generation: u32,
-    /// The number of changes to this generation, including its first use.
-    pub version: u64,
-    /// Whether a client created the bucket explicitly. If not, the bucket has the default
-    /// properties, except for the kind of a Redis database.
-    pub created: bool,
-    /// The name of the bucket's [`BucketKind`]. This is a string so that clients can describe
-    /// buckets of kinds that later versions add.
-    pub kind: String,
-    /// The replication factor per region.
-    pub n: u8,
-    /// The regions that have replicas. `None` means all.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub regions: Option<Vec<String>>,
-    /// The number of replicas that must respond to a read, formatted as a [`Quorum`]. Like `kind`,
-    /// the quorums are strings for forward compatibility.
-    pub r: String,
-    /// The number of replicas that must accept a write.
-    pub w: String,
-    /// The minimum number of primaries in the read quorum.
-    pub pr: String,
-    /// The minimum number of primaries in the write quorum.
-    pub pw: String,
-    /// The number of replicas that must have synced a write to disk.
-    pub dw: String,
-    /// The maximum number of siblings that a key may have after a put.
-    pub max_siblings: u32,
-    /// The time to live of values whose put does not set one, in milliseconds. `None` means that
-    /// they never expire.
-    pub ttl_ms: Option<u64>,
-    /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
-    pub sloppy: bool,
-    /// Whether conditional writes are serialized per region instead of cluster-wide. The first
-    /// replica in each region then checks conditions, so no request waits for another region. Of
-    /// several writes with the same condition, one can succeed per region.
-    pub local_conditions: bool,
-    /// The key group separator. `None` if the bucket has no groups.
-    pub group_by: Option<String>,
-    /// The consistency model.
-    pub consistency: Consistency,
-    /// The keyspace name. `n`, `regions` and `home` are this keyspace's settings in the latest
-    /// layout.
-    pub keyspace: String,
-    /// The keyspace id.
-    #[cfg_attr(test, proptest(strategy = "keyspace()"))]
-    pub keyspace_id: KeyspaceId,
-    /// The home region, which hosts the write owners. `None` if the bucket has no replicas.
-    pub home: Option<String>,
-    /// Whether the bucket accepts writes. If not, writes fail with "bucket not found" until a
-    /// client creates it explicitly.
-    pub accepts_writes: bool,
 }

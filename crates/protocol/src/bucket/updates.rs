@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::bucket::{BucketEntry, Properties, PropertyChanges};
-use crate::quorum::Quorum;
+use crate::expiry::ExpirySpec;
 
 /// Identifies the bucket entry that updated a property. The greater stamp wins a merge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -22,85 +21,83 @@ pub struct UpdateStamp {
 }
 
 /// The stamp and the value of a property's last update, if any.
-type Register<T> = Option<(UpdateStamp, T)>;
+pub(super) type Register<T> = Option<(UpdateStamp, T)>;
 
-/// The properties that were updated since a bucket was created.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct PropertyUpdates {
-    r: Register<Option<Quorum>>,
-    w: Register<Option<Quorum>>,
-    pr: Register<Option<Quorum>>,
-    pw: Register<Option<Quorum>>,
-    dw: Register<Option<Quorum>>,
-    max_siblings: Register<Option<u32>>,
-    ttl_ms: Register<Option<u64>>,
-    sloppy: Register<Option<bool>>,
-    local_conditions: Register<bool>,
-}
-
-impl PropertyUpdates {
-    /// Creates an update that sets each property named in `changes` to its value in `result`.
-    #[must_use]
-    pub fn new(stamp: UpdateStamp, changes: &PropertyChanges, result: &Properties) -> Self {
-        PropertyUpdates {
-            r: changes.r.map(|_| (stamp, result.r)),
-            w: changes.w.map(|_| (stamp, result.w)),
-            pr: changes.pr.map(|_| (stamp, result.pr)),
-            pw: changes.pw.map(|_| (stamp, result.pw)),
-            dw: changes.dw.map(|_| (stamp, result.dw)),
-            max_siblings: changes.max_siblings.map(|_| (stamp, result.max_siblings)),
-            ttl_ms: changes.ttl.map(|_| (stamp, result.ttl_ms)),
-            sloppy: changes.sloppy.map(|_| (stamp, result.sloppy)),
-            local_conditions: changes
-                .local_conditions
-                .map(|_| (stamp, result.local_conditions)),
+/// Defines `PropertyUpdates` and the methods that change mutable properties. The property table
+/// invokes it with its `mutable` rows.
+macro_rules! mutable_properties {
+    ($($stored:ident: $type:ty = $assign:ident($requested:ident);)*) => {
+        /// The properties that were updated since a bucket was created.
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+        #[cfg_attr(test, derive(Arbitrary))]
+        pub struct PropertyUpdates {
+            $($stored: Register<$type>,)*
         }
-    }
 
-    /// Whether no property was updated.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == PropertyUpdates::default()
-    }
+        impl PropertyUpdates {
+            /// The number of mutable properties.
+            pub const COUNT: usize = [$(stringify!($stored)),*].len();
 
-    /// Returns the later update of each property.
-    #[must_use]
-    pub fn join(&self, other: &PropertyUpdates) -> PropertyUpdates {
-        PropertyUpdates {
-            r: self.r.max(other.r),
-            w: self.w.max(other.w),
-            pr: self.pr.max(other.pr),
-            pw: self.pw.max(other.pw),
-            dw: self.dw.max(other.dw),
-            max_siblings: self.max_siblings.max(other.max_siblings),
-            ttl_ms: self.ttl_ms.max(other.ttl_ms),
-            sloppy: self.sloppy.max(other.sloppy),
-            local_conditions: self.local_conditions.max(other.local_conditions),
+            /// Creates an update that sets each property in `changes` to its value in `result`.
+            #[must_use]
+            pub fn new(stamp: UpdateStamp, changes: &PropertyChanges, result: &Properties) -> Self {
+                let mut updates = PropertyUpdates::default();
+                $(if changes.$requested.is_some() {
+                    updates.$stored = Some((stamp, result.$stored.clone()));
+                })*
+                updates
+            }
+
+            /// Whether no property was updated.
+            #[must_use]
+            pub fn is_empty(&self) -> bool {
+                *self == PropertyUpdates::default()
+            }
+
+            /// Returns the later update of each property.
+            #[must_use]
+            pub fn join(&self, other: &PropertyUpdates) -> PropertyUpdates {
+                PropertyUpdates {
+                    $($stored: std::cmp::max(&self.$stored, &other.$stored).clone(),)*
+                }
+            }
+
+            pub(super) fn apply_to(&self, properties: &mut Properties) {
+                $(if let Some((_, value)) = &self.$stored {
+                    properties.$stored = value.clone();
+                })*
+            }
         }
-    }
+
+        impl Properties {
+            /// Applies the mutable properties in `changes`, and ignores the fixed ones.
+            ///
+            /// # Errors
+            /// Returns an error message if a value cannot be stored. Other changes may have been
+            /// applied.
+            pub fn apply_mutable(&mut self, changes: &PropertyChanges) -> Result<(), String> {
+                $(if let Some(value) = &changes.$requested {
+                    self.$stored = $assign(value)?;
+                })*
+                Ok(())
+            }
+        }
+    };
+}
+pub(super) use mutable_properties;
+
+/// Stores a requested value unchanged, in a field of type `T` or `Option<T>`.
+pub(super) fn assign<T: Clone, Stored: From<T>>(value: &T) -> Result<Stored, String> {
+    Ok(value.clone().into())
 }
 
-impl BucketEntry {
-    /// Returns the [initial properties](BucketEntry::properties) with all updates applied.
-    #[must_use]
-    pub fn current_properties(&self) -> Option<Properties> {
-        let mut current = self.properties.clone()?;
-        apply(self.updates.r, &mut current.r);
-        apply(self.updates.w, &mut current.w);
-        apply(self.updates.pr, &mut current.pr);
-        apply(self.updates.pw, &mut current.pw);
-        apply(self.updates.dw, &mut current.dw);
-        apply(self.updates.max_siblings, &mut current.max_siblings);
-        apply(self.updates.ttl_ms, &mut current.ttl_ms);
-        apply(self.updates.sloppy, &mut current.sloppy);
-        apply(self.updates.local_conditions, &mut current.local_conditions);
-        Some(current)
-    }
-}
-
-fn apply<T>(register: Register<T>, property: &mut T) {
-    if let Some((_, value)) = register {
-        *property = value;
+/// Stores a requested TTL in milliseconds.
+pub(super) fn assign_ttl(ttl: &ExpirySpec) -> Result<Option<u64>, String> {
+    match *ttl {
+        ExpirySpec::Unlimited => Ok(None),
+        ExpirySpec::Ms(ms) => Ok(Some(ms)),
+        ExpirySpec::MsIfNew(_) | ExpirySpec::MsAtLeast(_) | ExpirySpec::Until(_) => {
+            Err("invalid bucket ttl: expected a duration, got a timestamp".to_owned())
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
-    BucketAction, BucketEntry, ExpirySpec, GROUP_BY_BYTES_MAX, MissingBucketCause, MissingResource,
+    BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, MissingBucketCause, MissingResource, PROPERTIES,
     Properties, PropertyChanges, PropertyUpdates, Quorum, REGIONS_MAX, Rejection,
     SIBLINGS_SETTING_MAX, UpdateStamp,
 };
@@ -16,6 +16,11 @@ use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::ttl;
 use crate::kinds::{DATABASE_KIND, is_database_name, rules_of};
+
+const _: () = assert!(
+    PROPERTIES.len() - PropertyUpdates::COUNT == 6,
+    "`propose` must store a new fixed property, and compare it in `keeps_generation`"
+);
 
 impl BucketCatalog {
     /// Applies `action` to the `current` entry, and returns the result as a proposal.
@@ -154,24 +159,8 @@ impl BucketCatalog {
             next.keyspace_salt = keyspace.salt;
         }
         next.consistency = changes.consistency.unwrap_or(next.consistency);
-        next.r = changes.r.or(next.r);
-        next.w = changes.w.or(next.w);
-        next.pr = changes.pr.or(next.pr);
-        next.pw = changes.pw.or(next.pw);
-        next.dw = changes.dw.or(next.dw);
-        next.max_siblings = changes.max_siblings.or(next.max_siblings);
-        match changes.ttl {
-            None => {}
-            Some(ExpirySpec::Unlimited) => next.ttl_ms = None,
-            Some(ExpirySpec::Ms(ms)) => next.ttl_ms = Some(ms),
-            Some(ExpirySpec::MsIfNew(_) | ExpirySpec::MsAtLeast(_) | ExpirySpec::Until(_)) => {
-                return Err(Rejection::InvalidArgument(
-                    "invalid bucket ttl: expected a duration, got a timestamp".to_owned(),
-                ));
-            }
-        }
-        next.sloppy = changes.sloppy.or(next.sloppy);
-        next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
+        next.apply_mutable(changes)
+            .map_err(Rejection::InvalidArgument)?;
         let before = current.current_properties().unwrap_or_default();
         let placement = self.validate_properties(&before, &next, layouts)?;
         let old_keyspace = before.keyspace(self.defaults.n);
