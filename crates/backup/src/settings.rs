@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{BucketDescription, PROPERTIES, Quorum};
+use quorate_protocol::{BucketDescription, PROPERTIES, Quorum, unset_property_text};
 use quorate_ring::Layout;
 
 /// Returns the properties of a bucket as a manifest stores them.
@@ -27,16 +27,6 @@ pub(crate) fn machines_per_region(layout: &Layout) -> BTreeMap<String, usize> {
         .collect()
 }
 
-/// Returns the implied value of a property that [`BucketDescription::properties`] omits.
-fn omitted_value(name: &str) -> &'static str {
-    match name {
-        "consistency" => "eventual",
-        "regions" => "all",
-        "local_conditions" => "false",
-        _ => "none",
-    }
-}
-
 /// Lists the properties of `bucket` that differ from `saved`, such as `w=all instead of 3`.
 pub(crate) fn describe_differences(
     saved: &[(String, String)],
@@ -52,10 +42,10 @@ pub(crate) fn describe_differences(
     for name in PROPERTIES {
         let old = match property(saved, name) {
             Some(old) => old,
-            None if is_complete => omitted_value(name),
+            None if is_complete => unset_property_text(name),
             None => continue,
         };
-        let new = property(&current, name).unwrap_or(omitted_value(name));
+        let new = property(&current, name).unwrap_or(unset_property_text(name));
         if new != old {
             changes.push(format!("{name}={new} instead of {old}"));
         }

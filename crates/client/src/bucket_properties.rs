@@ -272,26 +272,41 @@ fn is_up_to_date(current: &quorate_protocol::BucketDescription, desired: &Proper
     fn satisfies<T: PartialEq>(current: T, desired: &Option<T>) -> bool {
         desired.as_ref().is_none_or(|desired| *desired == current)
     }
-    let ttl = current.ttl_ms.map_or(Unlimited, Ms);
+    // No `..`, so that a new property must be compared.
+    let PropertyChanges {
+        kind,
+        n,
+        regions,
+        r,
+        w,
+        pr,
+        pw,
+        dw,
+        max_siblings,
+        ttl,
+        sloppy,
+        local_conditions,
+        group_by,
+        consistency,
+        keyspace,
+        skip_unreachable_regions: _,
+    } = desired;
     current.created
-        && satisfies(&*current.kind, &desired.kind.map(BucketKind::name))
-        && satisfies(
-            current.group_by.clone().unwrap_or_default(),
-            &desired.group_by,
-        )
-        && satisfies(current.consistency, &desired.consistency)
-        && satisfies(&*current.keyspace, &desired.keyspace.as_deref())
-        && satisfies(current.n, &desired.n)
-        && (desired.regions.is_none() || current.regions == desired.regions)
-        && satisfies(current.r.clone(), &desired.r.map(|q| q.to_string()))
-        && satisfies(current.w.clone(), &desired.w.map(|q| q.to_string()))
-        && satisfies(current.pr.clone(), &desired.pr.map(|q| q.to_string()))
-        && satisfies(current.pw.clone(), &desired.pw.map(|q| q.to_string()))
-        && satisfies(current.dw.clone(), &desired.dw.map(|q| q.to_string()))
-        && satisfies(current.max_siblings, &desired.max_siblings)
-        && satisfies(ttl, &desired.ttl)
-        && satisfies(current.sloppy, &desired.sloppy)
-        && satisfies(current.local_conditions, &desired.local_conditions)
+        && satisfies(&*current.kind, &kind.map(BucketKind::name))
+        && satisfies(current.group_by.clone().unwrap_or_default(), group_by)
+        && satisfies(current.consistency, consistency)
+        && satisfies(&*current.keyspace, &keyspace.as_deref())
+        && satisfies(current.n, n)
+        && (regions.is_none() || current.regions == *regions)
+        && satisfies(current.r.clone(), &r.map(|q| q.to_string()))
+        && satisfies(current.w.clone(), &w.map(|q| q.to_string()))
+        && satisfies(current.pr.clone(), &pr.map(|q| q.to_string()))
+        && satisfies(current.pw.clone(), &pw.map(|q| q.to_string()))
+        && satisfies(current.dw.clone(), &dw.map(|q| q.to_string()))
+        && satisfies(current.max_siblings, max_siblings)
+        && satisfies(current.ttl_ms.map_or(Unlimited, Ms), ttl)
+        && satisfies(current.sloppy, sloppy)
+        && satisfies(current.local_conditions, local_conditions)
 }
 
 impl Bucket {

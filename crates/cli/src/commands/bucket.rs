@@ -5,7 +5,7 @@ use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Rejection, format_ttl,
+    Rejection, unset_property_text,
 };
 use quorate_ring::{Layout, Replication, is_user_keyspace_name};
 use serde_json::json;
@@ -178,25 +178,25 @@ struct PropertyArgs {
 
 impl PropertyArgs {
     fn to_property_changes(&self) -> Result<PropertyChanges, Failure> {
+        let flags: [_; PROPERTIES.len()] = [
+            ("kind", &self.kind),
+            ("consistency", &self.consistency),
+            ("group_by", &self.group_by),
+            ("keyspace", &self.keyspace),
+            ("n", &self.n),
+            ("regions", &self.regions),
+            ("r", &self.r),
+            ("w", &self.w),
+            ("pr", &self.pr),
+            ("pw", &self.pw),
+            ("dw", &self.dw),
+            ("ttl", &self.ttl),
+            ("max_siblings", &self.max_siblings),
+            ("sloppy", &self.sloppy),
+            ("local_conditions", &self.local_conditions),
+        ];
         let mut changes = PropertyChanges::default();
-        for name in PROPERTIES {
-            let given = match name {
-                "kind" => &self.kind,
-                "consistency" => &self.consistency,
-                "group_by" => &self.group_by,
-                "keyspace" => &self.keyspace,
-                "n" => &self.n,
-                "regions" => &self.regions,
-                "r" => &self.r,
-                "w" => &self.w,
-                "pr" => &self.pr,
-                "pw" => &self.pw,
-                "dw" => &self.dw,
-                "ttl" => &self.ttl,
-                "sloppy" => &self.sloppy,
-                "local_conditions" => &self.local_conditions,
-                _ => &self.max_siblings,
-            };
+        for (name, given) in flags {
             if let Some(text) = given {
                 changes.set(name, text).map_err(Failure::Usage)?;
             }
@@ -416,49 +416,29 @@ fn print_bucket_list(buckets: &[BucketDescription], format: Format) -> Result<()
         let buckets: Vec<_> = buckets.iter().map(BucketDocument::from).collect();
         return output::json(&json!({ "buckets": buckets }));
     }
-    let mut table = output::table(&[
-        "BUCKET",
-        "KIND",
-        "CONSISTENCY",
-        "GROUP_BY",
-        "KEYSPACE",
-        "N",
-        "REGIONS",
-        "HOME",
-        "R",
-        "W",
-        "PR",
-        "PW",
-        "DW",
-        "TTL",
-        "MAX_SIBLINGS",
-        "SLOPPY",
-        "LOCAL_CONDITIONS",
-    ]);
+    let mut columns = vec!["bucket"];
+    for name in PROPERTIES {
+        columns.push(name);
+        if name == "regions" {
+            columns.push("home");
+        }
+    }
+    let titles: Vec<String> = columns.iter().map(|name| name.to_uppercase()).collect();
+    let mut table = output::table(&titles.iter().map(String::as_str).collect::<Vec<_>>());
     for bucket in buckets {
-        table.add_row([
-            bucket.name.clone(),
-            bucket.kind.to_string(),
-            bucket.consistency.to_string(),
-            bucket.group_by.clone().unwrap_or_else(|| "none".to_owned()),
-            bucket.keyspace.clone(),
-            bucket.n.to_string(),
-            regions_text(bucket.regions.as_deref()),
-            bucket.home.clone().unwrap_or_else(|| "-".to_owned()),
-            bucket.r.to_string(),
-            bucket.w.to_string(),
-            bucket.pr.to_string(),
-            bucket.pw.to_string(),
-            bucket.dw.to_string(),
-            bucket.ttl_ms.map_or("none".to_owned(), format_ttl),
-            if bucket.has_siblings() {
-                bucket.max_siblings.to_string()
-            } else {
-                "-".to_owned()
+        let properties = bucket.properties();
+        table.add_row(columns.iter().map(|&column| match column {
+            "bucket" => bucket.name.clone(),
+            "keyspace" => bucket.keyspace.clone(),
+            "regions" => regions_text(bucket.regions.as_deref()),
+            "home" => bucket.home.clone().unwrap_or_else(|| "-".to_owned()),
+            "max_siblings" if bucket.has_siblings() => bucket.max_siblings.to_string(),
+            "max_siblings" => "-".to_owned(),
+            property => match properties.iter().find(|(name, _)| *name == property) {
+                Some((_, text)) => text.clone(),
+                None => unset_property_text(property).to_owned(),
             },
-            bucket.sloppy.to_string(),
-            bucket.local_conditions.to_string(),
-        ]);
+        }));
     }
     output::lines(&table.trim_fmt())
 }
