@@ -45,10 +45,11 @@ fn only_a_record_transaction_stores_records() {
     let mut callers = Vec::new();
     for (file, path) in modules(&sources_of("node"), &[]) {
         let source = fs::read_to_string(file).expect("the file is readable");
+        let code = code_in(&source);
         let imports_put = imports(&source, &path)
             .iter()
             .any(|import| *import == ["replica", "rows", "records", "put"]);
-        if imports_put || code_in(&source).contains("records::put(") {
+        if imports_put || code.contains("records::put(") || code.contains("record_rows::put(") {
             callers.push(path.join("::"));
         }
     }

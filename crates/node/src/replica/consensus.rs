@@ -27,12 +27,12 @@ impl<W> Replica<W> {
         Ok(())
     }
 
-    /// See `Acceptors::vote`.
+    /// See [`vote`](crate::replica::acceptors::Acceptors::vote).
     pub(crate) fn vote(&mut self, vnode: VnodeId, phase: &Phase) -> Result<Vote, Rejection> {
         self.acceptors.vote(&mut self.disk, vnode, phase)
     }
 
-    /// See `Acceptors::merge_row`.
+    /// See [`merge_row`](crate::replica::acceptors::Acceptors::merge_row).
     pub(crate) fn merge_acceptor_row(
         &mut self,
         vnode: VnodeId,

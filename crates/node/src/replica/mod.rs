@@ -62,7 +62,8 @@ pub(crate) use write::{VnodeWrite, WriteResult};
 
 /// The replica side of a node. `W` identifies a request that waits for the disk.
 ///
-/// Other components call a part directly if the operation involves no other part.
+/// Other components call a part directly if the operation involves no other part. Otherwise, a
+/// method of the replica passes it the other parts.
 pub(crate) struct Replica<W> {
     pub(crate) disk: Disk<W>,
     pub(crate) vnodes: Vnodes,

@@ -105,7 +105,7 @@ impl<W> Replica<W> {
         Some(payload_bytes(&smaller, &dots))
     }
 
-    /// See `Records::measure_expired`.
+    /// See [`measure_expired`](crate::replica::records::Records::measure_expired).
     pub(crate) fn measure_expired(
         &mut self,
         now_ms: u64,

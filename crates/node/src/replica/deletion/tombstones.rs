@@ -399,7 +399,7 @@ impl<W> Replica<W> {
         Ok((found, page.next))
     }
 
-    /// See `Vnodes::key_residual_tombstones`.
+    /// See [`key_residual_tombstones`](crate::replica::vnodes::Vnodes::key_residual_tombstones).
     pub(crate) fn key_residual_tombstones(
         &self,
         vnode: VnodeId,
@@ -422,7 +422,7 @@ impl<W> Replica<W> {
             .record_completed_exchange(&mut self.disk, id, other, theirs, others)
     }
 
-    /// See `Vnodes::trim_residual_tombstones`.
+    /// See [`trim_residual_tombstones`](crate::replica::vnodes::Vnodes::trim_residual_tombstones).
     pub(crate) fn trim_residual_tombstones(
         &mut self,
         is_obsolete: impl Fn(&OwnedKey) -> bool,

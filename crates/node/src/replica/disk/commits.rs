@@ -220,15 +220,14 @@ impl<W> CommitTracker<W> {
 
 /// Methods that commit batches and request syncs.
 impl<W> Disk<W> {
-    /// Commits data that belongs to no vnode.
+    /// Commits a batch without a commit number. Fails if the disk has failed.
     pub(in crate::replica) fn commit(&mut self, batch: Batch) -> Result<(), Rejection> {
         self.check_disk()?;
         self.commit_unchecked(batch, DurabilityLevel::Written);
         Ok(())
     }
 
-    /// Commits data that belongs to no vnode, and requests a sync. Returns the commit's sequence
-    /// number.
+    /// Like [`Disk::commit`], and requests a sync. Returns the commit's sequence number.
     pub(in crate::replica) fn commit_synced(
         &mut self,
         batch: Batch,
@@ -238,7 +237,7 @@ impl<W> Disk<W> {
     }
 
     /// Commits a change to this replica's data, with a commit number for rollback detection (rule
-    /// R2).
+    /// R2). It does not check for a disk failure.
     pub(in crate::replica) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
         self.rollback.number_commit(&mut batch);
         let seq = self.commit_unchecked(batch, level);

@@ -3,8 +3,8 @@
 //!
 //! Each record with a live value has a leaf: a small row, sorted by key hash, that is written in
 //! the same batch as the record. It holds a digest of the record's live dots, their expiry times,
-//! and which values have had their data stripped. The inner nodes are kept in memory (`hashes`).
-//! Tombstones are not part of the tree (rule R14).
+//! and which values have had their data stripped. The inner nodes are kept in memory
+//! (`vnodes::hashes`). Tombstones are not part of the tree (rule R14).
 
 use std::ops::ControlFlow;
 
@@ -120,13 +120,13 @@ impl<W> Replica<W> {
         }
     }
 
-    /// See `Vnodes::store_hashes`.
+    /// See [`store_hashes`](crate::replica::vnodes::Vnodes::store_hashes).
     pub(crate) fn store_hashes(&mut self, vnodes: &[VnodeId]) {
         self.vnodes
             .store_hashes(&mut self.disk, &mut self.rng, vnodes)
     }
 
-    /// See `Vnodes::load_stored_hashes`.
+    /// See [`load_stored_hashes`](crate::replica::vnodes::Vnodes::load_stored_hashes).
     pub(crate) fn load_stored_hashes(&mut self, vnodes: &[VnodeId]) {
         self.vnodes.load_stored_hashes(&mut self.disk, vnodes)
     }

@@ -11,7 +11,7 @@ use crate::replica::rows::{KeyRef, OwnedKey, records};
 use crate::replica::txn::RecordTxn;
 
 impl<W> Replica<W> {
-    /// See `Damage::is_corrupt`.
+    /// See [`is_corrupt`](crate::replica::damage::Damage::is_corrupt).
     pub(crate) fn is_corrupt(
         &self,
         vnode: VnodeId,
@@ -22,12 +22,12 @@ impl<W> Replica<W> {
             .is_corrupt(self.disk.storage(), KeyRef::new(vnode, bucket, key))
     }
 
-    /// See `Damage::check_range`.
+    /// See [`check_range`](crate::replica::damage::Damage::check_range).
     pub(crate) fn check_range(&self, vnode: VnodeId, scan: &ScanRequest) -> Result<(), Rejection> {
         self.damage.check_range(self.disk.storage(), vnode, scan)
     }
 
-    /// See `Damage::next_corrupt_keys`.
+    /// See [`next_corrupt_keys`](crate::replica::damage::Damage::next_corrupt_keys).
     pub(crate) fn next_corrupt_keys(
         &mut self,
         last: Option<&OwnedKey>,

@@ -304,17 +304,17 @@ impl<W> Replica<W> {
         Ok(true)
     }
 
-    /// See `Vnodes::adopt`.
+    /// See [`adopt`](crate::replica::vnodes::Vnodes::adopt).
     pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Rejection> {
         self.vnodes.adopt(&mut self.disk, vnode, theirs)
     }
 
-    /// See `Vnodes::mark_incomplete`.
+    /// See [`mark_incomplete`](crate::replica::vnodes::Vnodes::mark_incomplete).
     pub(crate) fn mark_incomplete(&mut self, vnodes: &[VnodeId]) {
         self.vnodes.mark_incomplete(&mut self.disk, vnodes)
     }
 
-    /// See `Vnodes::mark_complete`.
+    /// See [`mark_complete`](crate::replica::vnodes::Vnodes::mark_complete).
     pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
         self.vnodes.mark_complete(&mut self.disk, vnode)
     }

@@ -104,7 +104,7 @@ fn add_dots(record: &Record, found: &mut PagedDotSet) {
 }
 
 impl<W> Replica<W> {
-    /// See `Vnodes::install_rebuilt_clock`.
+    /// See [`install_rebuilt_clock`](crate::replica::vnodes::Vnodes::install_rebuilt_clock).
     pub(crate) fn install_rebuilt_clock(
         &mut self,
         id: VnodeId,

@@ -1,21 +1,29 @@
-//! The one way to store a record. Every write, merge, repair and purge uses a [`RecordTxn`].
+//! The one way to store a record. Every write, merge, repair and tombstone purge uses a
+//! [`RecordTxn`].
 //!
 //! [`RecordTxn::put`] does this for each record:
 //!
-//! 1. [`records::put`] adds its rows to the batch: the record, its Merkle leaf, and its rows in the
-//!    tombstone index and the expiry index.
-//! 2. [`Records::on_stored`] updates the caches and counts, queues work for the expiry sweep and
-//!    garbage collection, and notifies listeners.
-//! 3. [`Vnodes::on_values_changed`] updates the Merkle tree in memory, and a running scrub.
+//! 1. [`record_rows::put`] adds its rows to the batch: the record, its Merkle leaf, and its rows in
+//!    the tombstone index and the expiry index.
+//! 2. [`Records`] evicts the record from its caches, updates its counts, queues work for the expiry
+//!    sweep and garbage collection, and notifies listeners.
+//! 3. [`Vnodes`] updates the Merkle tree in memory, and a running scrub.
 //!
-//! [`RecordTxn::commit`] then does this once:
+//! The caller adds the record's new dots to the vnode's dot clock. [`RecordTxn::commit`] then does
+//! this once:
 //!
-//! 4. It adds the changed pages of the vnode's dot clock, so that a dot is stored with its record.
+//! 4. It adds the changed pages of that clock, so that a dot is stored with its record.
 //! 5. It numbers the commit for rollback detection (rule R2), and passes it to the storage engine.
 //! 6. It marks the records as unwritten, so that reads of them wait for the disk (decision 7).
+//! 7. It returns the barrier for which an acknowledgement must wait.
+//!
+//! Hints are not stored here (see `hint_store`). Dropped buckets and vnodes that have moved away
+//! are deleted in bulk, because no request reads them (see `deletion`).
 //!
 //! *Invariant:* there is no rollback. Steps 2 and 3 take effect at once, so a transaction that has
 //! stored a record must be committed, even if a later record fails.
+
+use std::mem;
 
 use bytes::Bytes;
 use quorate_causal::{Record, RecordDiff};
@@ -29,7 +37,9 @@ use crate::replica::head::Head;
 use crate::replica::records::Records;
 use crate::replica::records::cache::LargeRecordState;
 use crate::replica::rows::KeyRef;
-use crate::replica::rows::records::{self, PutResult, RecordIndexInfo, RecordUpdate};
+use crate::replica::rows::records::{
+    self as record_rows, PutResult, RecordIndexInfo, RecordUpdate,
+};
 use crate::replica::vnodes::Vnodes;
 
 /// The parts of the replica that a transaction changes. Each call borrows them anew, because the
@@ -58,7 +68,8 @@ impl RecordTxn {
     pub(super) fn new(vnode: VnodeId) -> Self {
         RecordTxn {
             vnode: Some(vnode),
-            ..RecordTxn::default()
+            batch: Batch::new(),
+            rows: Vec::new(),
         }
     }
 
@@ -157,7 +168,7 @@ impl RecordTxn {
         debug_assert!(self.vnode.is_none_or(|vnode| vnode == key_ref.vnode));
         let before = update.before;
         let thresholds = cx.records.thresholds();
-        let stored = records::put(
+        let stored = record_rows::put(
             cx.disk.storage(),
             key_ref,
             update,
@@ -186,14 +197,23 @@ impl RecordTxn {
             cx.vnodes.put_dots(vnode, &mut self.batch);
         }
         if !self.batch.is_empty() {
-            cx.disk.commit_numbered(self.batch, level);
-            for row in self.rows {
+            cx.disk.commit_numbered(mem::take(&mut self.batch), level);
+            for row in self.rows.drain(..) {
                 cx.disk.mark_row_unwritten(row);
             }
         } else if level == DurabilityLevel::Synced {
             cx.disk.request_sync();
         }
         cx.disk.last_barrier(level)
+    }
+}
+
+impl Drop for RecordTxn {
+    fn drop(&mut self) {
+        debug_assert!(
+            self.rows.is_empty() || std::thread::panicking(),
+            "a transaction with records is committed"
+        );
     }
 }
 

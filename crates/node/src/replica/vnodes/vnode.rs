@@ -24,8 +24,6 @@ pub(super) struct Vnode {
     pub(super) residual: ResidualTombstoneState,
     /// The dots that the exchange partner had seen when the exchange began. Set only for a
     /// recovering or bootstrapping vnode. See `Vnodes::peer_seen`.
-    ///
-    /// `Vnodes::peer_seen`: super::Vnodes::peer_seen
     pub(super) peer_seen: Option<DotSet>,
 }
 

@@ -162,6 +162,7 @@ impl<W> Replica<W> {
                 )?,
             ));
         }
+        // No merge below is rejected, because `compute_changes` has checked the disk space.
         let mut txn = RecordTxn::new(write.vnode);
         let mut written = Vec::with_capacity(key_changes.len());
         for ((key, change), (record, removed)) in write.keys.iter().zip(key_changes).zip(loaded) {
