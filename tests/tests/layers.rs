@@ -316,7 +316,7 @@ fn server_imports_follow_the_layers() {
     ];
     assert_layers("server", &[], layers);
     let run = &[
-        "access event saturated_flows revocations start_error",
+        "access event removal revocations saturated_flows start_error",
         "backend data_dir frontends host_sample peers",
         "backups machine supervision",
         "driver",

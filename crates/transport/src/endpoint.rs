@@ -1,6 +1,5 @@
 //! An endpoint: a UDP port with an identity. It dials connections and, on a node, accepts them.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -330,24 +329,11 @@ impl Endpoint {
         self.shared.revocation.revoke(revocations);
     }
 
-    /// Sets the nodes whose revocation notices count for [`Endpoint::own_revocation`]. By default,
-    /// notices from all nodes count.
-    pub fn set_members(&self, members: BTreeSet<u64>) {
-        self.shared.revocation.set_members(members);
-    }
-
-    /// Returns the notices in which other nodes reported this endpoint as revoked, sorted by
-    /// sender.
+    /// Removes and returns the notices in which dialled nodes have rejected this endpoint as
+    /// revoked. They then no longer count for [`Endpoint::own_revocation`].
     #[must_use]
-    pub fn revocation_notices(&self) -> Vec<RevocationNotice> {
-        self.shared.revocation.notices()
-    }
-
-    /// Restores the [notices](Endpoint::revocation_notices) that an earlier process received.
-    pub fn restore_revocation_notices(&self, notices: &[RevocationNotice]) {
-        for notice in notices {
-            self.shared.revocation.on_rejected(*notice);
-        }
+    pub fn take_revocation_notices(&self) -> Vec<RevocationNotice> {
+        self.shared.revocation.take_notices()
     }
 
     /// The ids and addresses of the revoked nodes that have recently tried to connect.
@@ -360,12 +346,6 @@ impl Endpoint {
     #[must_use]
     pub fn revocations(&self) -> Arc<Revocations> {
         self.shared.revocation.revocations()
-    }
-
-    /// The generation of the certificate in use.
-    #[must_use]
-    pub fn generation(&self) -> u64 {
-        self.credentials().name().generation
     }
 
     /// Returns a user-facing message if the certificate in use is known to be revoked.

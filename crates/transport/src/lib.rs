@@ -136,5 +136,6 @@ pub use identity::{Identity, IdentityError, PeerName};
 pub use outbox::SendError;
 pub use reload::Reloader;
 pub use resolve::{ResolveError, check_reachable, resolve, split_address};
+pub use revocation::revocation_message;
 pub use tls::{Certificate, Credentials, CredentialsError, ExpectedPeer, PemText, Validity};
 pub use tuning::{Timers, TransportSettings};

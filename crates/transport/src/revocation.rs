@@ -1,7 +1,7 @@
 //! Enforces revocations: rejects revoked peers in both directions before the first frame, and
 //! closes their open connections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -27,10 +27,22 @@ impl PeerName {
             Identity::Client(name) => self.generation < revocations.client(name),
         }
     }
+
+    /// Returns whether a notice covers this certificate generation, and its sender is not revoked.
+    #[must_use]
+    pub fn is_rejected_by(&self, notice: &RevocationNotice, revocations: &Revocations) -> bool {
+        let sender = PeerName {
+            cluster: self.cluster,
+            identity: Identity::Node(notice.sender),
+            generation: notice.sender_generation,
+        };
+        self.generation <= notice.own_generation && !sender.is_revoked(revocations)
+    }
 }
 
 /// Builds the close message for a revoked peer, which is the only information that it receives.
-pub(crate) fn revocation_message(revoked: &Identity) -> String {
+#[must_use]
+pub fn revocation_message(revoked: &Identity) -> String {
     match revoked {
         Identity::Node(id) => format!(
             "node {id} was removed from the cluster and its certificate was revoked; stop the \
@@ -43,27 +55,12 @@ pub(crate) fn revocation_message(revoked: &Identity) -> String {
     }
 }
 
-/// This endpoint's revocation status, as reported by the dialled members.
-#[derive(Default)]
-struct LocalRevocationStatus {
-    /// The nodes whose revocation notices count. `None` if all nodes count, as for a client.
-    members: Option<BTreeSet<u64>>,
-    /// The notices by sender, so that removing one sender from the cluster does not
-    /// invalidate the other notices.
-    notices: BTreeMap<u64, RevocationNotice>,
-}
-
-impl LocalRevocationStatus {
-    fn is_member(&self, node: u64) -> bool {
-        self.members.as_ref().is_none_or(|all| all.contains(&node))
-    }
-}
-
 /// An endpoint's revocation state, shared between clones.
 #[derive(Clone)]
 pub(crate) struct RevocationChecker {
     revocations: watch::Sender<Arc<Revocations>>,
-    own_status: Arc<Mutex<LocalRevocationStatus>>,
+    /// The notices in which dialled nodes have rejected this endpoint, by sender.
+    notices: Arc<Mutex<BTreeMap<u64, RevocationNotice>>>,
     /// The last incoming connection attempt of each revoked node.
     attempts: Arc<Mutex<BTreeMap<u64, (SocketAddr, Instant)>>>,
 }
@@ -72,7 +69,7 @@ impl RevocationChecker {
     pub(crate) fn new() -> RevocationChecker {
         RevocationChecker {
             revocations: watch::Sender::new(Arc::default()),
-            own_status: Arc::default(),
+            notices: Arc::default(),
             attempts: Arc::default(),
         }
     }
@@ -120,24 +117,16 @@ impl RevocationChecker {
         });
     }
 
-    fn own_status(&self) -> MutexGuard<'_, LocalRevocationStatus> {
-        self.own_status
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn set_members(&self, members: BTreeSet<u64>) {
-        self.own_status().members = Some(members);
+    fn notices(&self) -> MutexGuard<'_, BTreeMap<u64, RevocationNotice>> {
+        self.notices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a node has rejected this endpoint as revoked.
     pub(crate) fn on_rejected(&self, notice: RevocationNotice) {
-        let mut own_status = self.own_status();
-        if own_status.is_member(notice.sender) {
-            let known = own_status.notices.entry(notice.sender).or_insert(notice);
-            if notice.own_generation >= known.own_generation {
-                *known = notice;
-            }
+        let mut notices = self.notices();
+        let known = notices.entry(notice.sender).or_insert(notice);
+        if notice.own_generation >= known.own_generation {
+            *known = notice;
         }
     }
 
@@ -146,32 +135,22 @@ impl RevocationChecker {
     /// peer may have lost its revocation list.
     pub(crate) fn on_accepted(&self, own: &Identity) {
         if matches!(own, Identity::Client(_)) {
-            self.own_status().notices.clear();
+            self.notices().clear();
         }
     }
 
-    pub(crate) fn notices(&self) -> Vec<RevocationNotice> {
-        self.own_status().notices.values().copied().collect()
+    pub(crate) fn take_notices(&self) -> Vec<RevocationNotice> {
+        std::mem::take(&mut *self.notices()).into_values().collect()
     }
 
-    /// Returns whether this endpoint is revoked. A revocation notice counts only while its sender
-    /// is a valid cluster member.
+    /// Returns whether the list or a notice covers this endpoint's certificate.
     pub(crate) fn is_revoked(&self, own: &PeerName) -> bool {
         let revocations = self.revocations();
-        if own.is_revoked(&revocations) {
-            return true;
-        }
-        let own_status = self.own_status();
-        own_status.notices.values().any(|notice| {
-            let sender = PeerName {
-                cluster: own.cluster,
-                identity: Identity::Node(notice.sender),
-                generation: notice.sender_generation,
-            };
-            own.generation <= notice.own_generation
-                && own_status.is_member(notice.sender)
-                && !sender.is_revoked(&revocations)
-        })
+        let notices = self.notices();
+        own.is_revoked(&revocations)
+            || notices
+                .values()
+                .any(|notice| own.is_rejected_by(notice, &revocations))
     }
 
     /// Records that a revoked peer has tried to connect. Ignores clients.
@@ -204,34 +183,14 @@ mod tests {
         }
     }
 
-    /// Returns the checker of node 1 in a three-node cluster, after `senders` have rejected its
-    /// certificate generation 5.
-    fn rejected_by(senders: &[u64]) -> RevocationChecker {
-        let checker = RevocationChecker::new();
-        checker.set_members([1, 2, 3].into());
-        for &sender in senders {
-            checker.on_rejected(RevocationNotice {
-                sender,
-                sender_generation: 0,
-                own_generation: 5,
-            });
-        }
-        checker
-    }
-
-    #[test]
-    fn rejection_counts_while_any_sender_is_a_member() {
-        assert!(!rejected_by(&[9]).is_revoked(&local_name(5)));
-        let checker = rejected_by(&[2, 3]);
-        checker.set_members([1, 2].into());
-        assert!(checker.is_revoked(&local_name(5)));
-        checker.set_members([1].into());
-        assert!(!checker.is_revoked(&local_name(5)));
-    }
-
     #[test]
     fn rejection_lasts_until_a_newer_generation() {
-        let checker = rejected_by(&[2]);
+        let checker = RevocationChecker::new();
+        checker.on_rejected(RevocationNotice {
+            sender: 2,
+            sender_generation: 0,
+            own_generation: 5,
+        });
         checker.on_accepted(&Identity::Node(1));
         assert!(checker.is_revoked(&local_name(4)));
         assert!(checker.is_revoked(&local_name(5)));

@@ -4,6 +4,7 @@
 //!   gateway.
 //! - `driver` is the event loop, and `event` its queue.
 //! - `peers`, `frontends` with `backend`, and `host_sample` fill the queue.
+//! - `removal` decides on revocations and decommissioning, and `revocations` stores its state.
 //! - `machine` has what the nodes of one machine share.
 //! - `data_dir` opens the storage, `access` caches the credentials, and `backups` runs scheduled
 //!   backups.
@@ -20,6 +21,7 @@ mod machine;
 pub(crate) mod node;
 pub(crate) mod nodes;
 mod peers;
+mod removal;
 pub(crate) mod revocations;
 mod saturated_flows;
 pub(crate) mod standalone_gateway;

@@ -182,13 +182,13 @@ fn is_client(direction: &Direction) -> bool {
 impl Driver {
     pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
         // Ignore a peer that was revoked since the handshake. The endpoint closes its connection.
-        let revoked = self.config.endpoint.revocations();
-        if sender.peer_name().is_revoked(&revoked) {
+        if sender.peer_name().is_revoked(self.removal.revocations()) {
             return;
         }
-        if let Err(reason) = self.revoke_earlier_generations(sender.peer_name()) {
+        if let Err(reason) = self.removal.revoke_earlier_generations(sender.peer_name()) {
             return sender.close(&reason);
         }
+        self.execute_removal_actions();
         self.send_revocations(&sender);
         let Direction::Dialled(node) = direction else {
             // Probe the peer's older connections, because it may have restarted or abandoned them

@@ -70,7 +70,7 @@ impl Driver {
                 _ => return self.close_for_violation(id, &error.to_string()),
             },
         };
-        if let Some(rejection) = self.decommission.peer_rejection(&message) {
+        if let Some(rejection) = self.removal.state().peer_rejection(&message) {
             let _ = self.send_frame(id, rejection.encode());
             return;
         }
@@ -80,7 +80,9 @@ impl Driver {
                 Message::Response(_, Response::Revocations(revoked)),
             ) => {
                 let node = NodeId(*node);
-                self.on_announcement(node, &revoked);
+                self.removal
+                    .on_announcement(node, &revoked, self.node.layouts());
+                self.execute_removal_actions();
             }
             (
                 Direction::Accepted(Identity::Node(_)),
@@ -91,7 +93,7 @@ impl Driver {
                 Message::Request(_, _, Request::Revoke(revoked)),
             ) => {
                 let node = NodeId(*node);
-                self.on_departure_revocation(node, &revoked);
+                self.on_departure_request(node, &revoked);
             }
             (
                 Direction::Dialled(node),

@@ -45,6 +45,7 @@ use super::event::{Event, FrontendRequest};
 use super::machine::Registration;
 use super::peers::clients::RequestLimits;
 use super::peers::gossip::LocalGossipState;
+use super::removal::Removal;
 use super::saturated_flows::SaturatedFlows;
 use crate::config::{FrontendConfig, Network};
 use crate::feature_levels::feature_levels;
@@ -58,7 +59,6 @@ use crate::observe::top::Sampler;
 mod audit;
 mod client_limits;
 mod connections;
-mod decommission;
 mod health;
 mod incoming;
 mod latency;
@@ -70,8 +70,8 @@ mod outgoing;
 mod overload;
 mod processes;
 mod recovery;
+mod removal;
 mod requests;
-mod revocation;
 mod roster;
 mod send_queues;
 mod top;
@@ -81,7 +81,6 @@ mod wall_clock;
 mod warnings;
 
 use connections::Connections;
-use decommission::DecommissionState;
 use health::HealthLog;
 use latency::{LagProbe, LatencyWindow};
 use lifecycle::LifecycleLog;
@@ -90,7 +89,6 @@ use notify::ForwardedRequests;
 use overload::OverloadLog;
 use processes::PeerProcessTable;
 use requests::{PendingRequests, Responder};
-use revocation::RevocationState;
 use send_queues::SendQueueStats;
 use traffic::TrafficMeter;
 use warnings::PeerWarnings;
@@ -253,8 +251,9 @@ pub(crate) struct Driver {
     health: HealthLog,
     local_checks: LocalChecks,
     lifecycle: LifecycleLog,
-    revocation: RevocationState,
-    decommission: DecommissionState,
+    removal: Removal,
+    /// The save of the revocation list in progress, if any.
+    save_task: JoinSet<Result<(), String>>,
     /// When the requests of disconnected frontend clients were last cancelled.
     swept: Instant,
     /// Whether any prefetch completed in this iteration. The sans-I/O node is notified only once
@@ -279,6 +278,7 @@ impl Driver {
             relayed: ForwardedRequests::default(),
             is_stopping: false,
             same_host: SameHostDetector::new(node.layouts().newest().cluster(), config.id),
+            removal: removal::load(&config),
             node,
             config,
             readiness,
@@ -314,12 +314,10 @@ impl Driver {
             health: HealthLog::default(),
             local_checks: LocalChecks::default(),
             lifecycle: LifecycleLog::default(),
-            revocation: RevocationState::default(),
-            decommission: DecommissionState::Enrolled,
+            save_task: JoinSet::new(),
             swept: Instant::now(),
             has_prefetched: false,
         };
-        driver.load_revocations();
         driver.refresh_roster();
         driver.metrics.update_regions(&driver.node.region_links());
         driver
@@ -340,7 +338,7 @@ impl Driver {
         while !self.should_exit() {
             self.set_timer(timer.as_mut());
             self.start_saving_revocations();
-            let is_saving = self.revocation.is_saving();
+            let is_saving = self.removal.is_saving();
             let is_due = self.is_due();
             let needs_events = self.unhandled.is_empty();
             let has_work = self.has_requests_to_begin() || !needs_events;
@@ -351,7 +349,7 @@ impl Driver {
                     self.node.cache_layout(computed);
                     self.release_held_applies();
                 }
-                Some(ended) = self.revocation.save_task.join_next(), if is_saving => {
+                Some(ended) = self.save_task.join_next(), if is_saving => {
                     let saved = ended.unwrap_or_else(|error| Err(error.to_string()));
                     self.on_revocations_saved(&saved);
                 }
@@ -498,7 +496,7 @@ impl Driver {
             let awaits_clients = remaining > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
                 && self.connections.clients().next().is_some();
             let is_idle = self.pending.is_empty()
-                && !self.revocation.is_saving()
+                && !self.removal.is_saving()
                 && !self.config.registration.active.has_hand_overs();
             remaining.is_zero() || (is_idle && self.node.is_drained() && !awaits_clients)
         })
@@ -621,7 +619,7 @@ impl Driver {
                 self.relayed.cancel_stale(None);
                 self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);
-                self.retry_saving_revocations();
+                self.removal.retry_failed_save();
                 self.check_decommission();
             }
             Event::RejectedAsRevoked => self.check_decommission(),

@@ -101,7 +101,7 @@ impl Driver {
     }
 
     fn send(&mut self, node: NodeId, message: Message) {
-        if self.decommission.blocks_message(&message) {
+        if self.removal.state().blocks_message(&message) {
             return;
         }
         let id = match message {

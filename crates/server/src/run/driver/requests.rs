@@ -223,7 +223,7 @@ impl Driver {
         request: Request,
         since: Instant,
     ) {
-        if let Some(rejection) = self.decommission.rejection(&request) {
+        if let Some(rejection) = self.removal.state().rejection(&request) {
             return self.respond_now(response_to, Response::Rejected(rejection));
         }
         match &request {

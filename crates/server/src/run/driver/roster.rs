@@ -76,7 +76,6 @@ impl Driver {
             self.metrics.add_peers(self.peers.values());
             self.config.roster.send_replace(roster);
         }
-        self.sync_revocation_sources();
         self.check_decommission();
         self.update_readiness();
     }
@@ -123,7 +122,7 @@ impl Driver {
     /// connected with all others, losing one of them does not make it unready.
     pub(super) fn update_readiness(&mut self) {
         self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
-        let departed = self.decommission.not_ready_reason();
+        let departed = self.removal.state().not_ready_reason();
         let has_left = departed.is_some();
         let awaited = departed.clone().or_else(|| self.pending_startup_step());
         self.node.set_not_ready_reason(awaited);
