@@ -28,6 +28,8 @@ use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{Identity, PeerName, revocation_message};
 
 mod decommission;
+#[cfg(test)]
+mod tests;
 mod validation;
 
 pub(crate) use decommission::DecommissionState;
