@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 /// An enum with more variants than this is documented simply as a string.
 const WORDS_MAX: usize = 8;
 
-/// Returns the file names and contents of the pages: two for requests, and three for JSON schemas.
+/// Returns the file names and contents of the pages: two for requests, and four for JSON schemas.
 pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
     let mut data_references = BTreeSet::new();
     let operations = object_entries(&document["paths"]).flat_map(|(_, path)| object_entries(path));
@@ -18,14 +18,16 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
     let mut pages = vec![
         ("http.md", main_page),
         ("http-data.md", introduction("keys and buckets")),
-        ("http-cluster.md", introduction("cluster")),
-        ("http-layouts.md", introduction("layouts")),
+        ("http-cluster.md", unstable_introduction("cluster")),
+        ("http-layouts.md", unstable_introduction("layouts")),
+        ("http-explain.md", unstable_introduction("request traces")),
         ("http-locks.md", locks),
     ];
     let mut links = vec![("http.md", "problems".to_owned())];
     for (name, schema) in object_entries(&document["components"]["schemas"]) {
         let is_data = data_references.contains(format!("#/components/schemas/{name}").as_str());
         let topic = match name.as_str() {
+            "Explanation" | "ReplicaTrace" | "StepKind" | "TraceStep" => 4,
             _ if is_data => 1,
             "NodeProgress" | "NodePlan" => 3,
             _ if name.starts_with("Layout") => 3,
@@ -51,6 +53,14 @@ fn introduction(topic: &str) -> String {
     )
 }
 
+fn unstable_introduction(topic: &str) -> String {
+    format!(
+        "{}\n**These schemas are unstable:** they may [change in any \
+         version](../operating/compatibility.md).\n",
+        introduction(topic)
+    )
+}
+
 /// Collects all schema references that are reachable from `value`.
 fn collect_references<'a>(document: &'a Json, value: &'a Json, found: &mut BTreeSet<&'a str>) {
     if value["$ref"].as_str().is_some_and(|to| found.insert(to)) {
@@ -71,8 +81,9 @@ fn render_request_pages(document: &Json) -> (String, String) {
     let mut page = format!(
         "# HTTP reference\n\nThis page is generated from the [OpenAPI document](openapi.json), \
          which every node serves at\n`/openapi.json`. See [the guides](../using/keys.md) for \
-         usage. JSON schemas are listed\nseparately for [keys and buckets](http-data.md), [the \
-         cluster](http-cluster.md) and\n[layouts](http-layouts.md).\n\n{}\n",
+         usage. JSON schemas are listed\nseparately for [keys and buckets](http-data.md). Those \
+         for [the cluster](http-cluster.md),\n[layouts](http-layouts.md) and [request \
+         traces](http-explain.md) are unstable.\n\n{}\n",
         str_or_empty(&document["info"]["description"])
     );
     page += "\nCommon response headers:\n\n| header | description |\n|---|---|\n";
