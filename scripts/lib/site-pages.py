@@ -9,7 +9,8 @@ address of a public repository.
 - Any other file becomes a page in `files/` that shows its text.
 - A folder without a README becomes a page in `files/` that lists its files.
 
-The table of contents follows the index of the documentation.
+The table of contents follows the index of the documentation. A rule separates the user guides from
+the internals.
 """
 
 import os
@@ -22,6 +23,7 @@ from pathlib import Path
 HOME = "README.md"
 INDEX = "docs/README.md"
 DECISIONS = "docs/decisions"
+INTERNALS = "Internals"
 IMAGES = (".png", ".svg")
 
 # scripts/site puts the output of rustdoc and the scripts for diagrams at these paths.
@@ -153,16 +155,15 @@ class Site:
             for link in CODE_OR_LINK.findall(text)
             if link
         ]
-        seen = {HOME, INDEX}
-        # A page in using/ belongs to "Using". It comes last there if only others link to it.
-        for takes_any_link in (False, True):
-            for name, page in links:
+        for name, page in links:
+            if page.endswith(".md") and page in self.titles and page not in parts[name]:
+                # A page belongs to the section that is named after its folder, if that section
+                # links to it. Otherwise it belongs to the last section that links to it.
+                linking = [section for section, target in links if target == page]
                 folder = Path(page).parent.name.capitalize()
-                owner = folder if folder in parts else name
-                is_new = page.endswith(".md") and page in self.titles and page not in seen
-                if is_new and (owner == name or takes_any_link):
-                    seen.add(page)
-                    parts[owner].append(page)
+                owner = folder if folder in linking else linking[-1]
+                if name == owner and page not in (HOME, INDEX):
+                    parts[name].append(page)
         return parts
 
     def write_contents(self):
@@ -174,6 +175,8 @@ class Site:
 
         lines = [self.entry(HOME), self.entry(INDEX)]
         for name, pages in parts.items():
+            if name == INTERNALS:
+                lines.append("\n---")
             lines.append(f"\n# {name}\n")
             for page in pages:
                 lines.append(f"- {self.entry(page)}")
