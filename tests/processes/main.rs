@@ -49,6 +49,7 @@ mod latency;
 mod lifecycle;
 mod linearizable;
 mod locks;
+mod machine_access;
 mod machine_changes;
 mod machine_growth;
 mod machine_monitoring;
