@@ -208,8 +208,7 @@ impl Connections {
     /// revocation, so it must reject every request.
     fn assert_revoked(mut self, removed: Option<u16>) {
         let node = self.node;
-        let is_removed = removed == Some(node);
-        let (status, error) = if is_removed {
+        let (status, error) = if removed == Some(node) {
             (503, "-LOADING")
         } else {
             (401, "-NOAUTH")
@@ -224,9 +223,7 @@ impl Connections {
             assert!(is_rejected(&format!("k{number}")), "node {node}");
         }
         self.watch.end(BOUND);
-        if !is_removed {
-            self.subscriber.wait_for_close();
-        }
+        self.subscriber.wait_for_close();
     }
 }
 

@@ -138,6 +138,8 @@ impl Credential {
 pub enum AuthError {
     /// The node has not loaded the current credentials yet. A retry may succeed shortly.
     NotLoaded,
+    /// The node was removed from its cluster, so it no longer learns of revocations.
+    NodeRemoved,
     /// The credential is not in the access table.
     Unknown,
     /// The named credential was revoked at the given time, which is 0 if unknown.
@@ -162,6 +164,7 @@ impl fmt::Display for AuthError {
             AuthError::NotLoaded => {
                 f.write_str("credentials not yet loaded on this node; see /readyz")
             }
+            AuthError::NodeRemoved => f.write_str("node was removed from the cluster"),
             AuthError::Unknown => f.write_str("unknown credential; see `quorate access list`"),
             AuthError::Revoked(name, 0) => write!(f, "'{name}' was revoked"),
             AuthError::Revoked(name, at) => write!(f, "'{name}' was revoked at {}", time(at)),

@@ -101,7 +101,7 @@ impl<'a> Actor<'a> {
         let credential = match denied {
             // Log nothing: the node could not check the credential, so this is not an
             // authentication failure.
-            AuthError::NotLoaded => return,
+            AuthError::NotLoaded | AuthError::NodeRemoved => return,
             AuthError::Unknown => self.credential,
             AuthError::Revoked(name, _) | AuthError::Expired(name, _) => Some(name.as_str()),
         };

@@ -220,6 +220,7 @@ impl From<AuthError> for Problem {
     fn from(error: AuthError) -> Self {
         match error {
             AuthError::NotLoaded => Rejection::Recovering(error.to_string()).into(),
+            AuthError::NodeRemoved => Rejection::NodeRemoved.into(),
             _ => unauthenticated(&format!("authentication failed: {error}.")),
         }
     }

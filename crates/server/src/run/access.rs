@@ -10,6 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
@@ -67,6 +68,7 @@ pub(crate) struct CredentialCache {
     known: watch::Receiver<Option<CredentialSnapshot>>,
     /// Token revocations, which apply even if the stored table was overwritten.
     revocations: watch::Sender<Revocations>,
+    is_node_removed: Arc<AtomicBool>,
     read_now: Arc<Notify>,
 }
 
@@ -97,6 +99,7 @@ impl CredentialCache {
         let access = CredentialCache {
             known: receiver,
             revocations: watch::Sender::new(Revocations::default()),
+            is_node_removed: Arc::default(),
             read_now,
         };
         (reader, access)
@@ -105,6 +108,11 @@ impl CredentialCache {
     /// Rejects the revoked tokens from now on. The transport rejects revoked certificates.
     pub(crate) fn revoke(&self, new: &Revocations) {
         self.revocations.send_modify(|all| all.merge(new));
+    }
+
+    /// A removed node accepts no token, because it would never learn of its revocation.
+    pub(crate) fn set_node_removed(&self, is_removed: bool) {
+        self.is_node_removed.store(is_removed, Ordering::Relaxed);
     }
 
     /// Whether any credentials are known.
@@ -154,6 +162,9 @@ impl CredentialCache {
 
     /// Returns the credential that a bearer token belongs to.
     pub(crate) fn credential_for_token(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+        if self.is_node_removed.load(Ordering::Relaxed) {
+            return Err(AuthError::NodeRemoved);
+        }
         let revoked = self.revocations.borrow();
         self.find(|table| table.authenticate(token, &revoked, now_s()))
     }

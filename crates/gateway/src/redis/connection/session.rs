@@ -59,6 +59,7 @@ impl Session {
     pub(super) fn check_token(&self) -> Result<(), Error> {
         match self.caller.backend.token_error() {
             None | Some(AuthError::NotLoaded) => Ok(()),
+            Some(reason @ AuthError::NodeRemoved) => Err(Error::Loading(reason.to_string().into())),
             Some(reason) => Err(Error::NoAuth(
                 format!("authentication failed: {reason}").into(),
             )),
@@ -140,7 +141,7 @@ impl Session {
             Ok(credential) => self.set_credential(Some(credential)),
             // Like Redis without `requirepass`, accept any password for the user `default`.
             Err(_) if user == b"default" && !frontend.context.rules.requires_token => {}
-            Err(reason @ AuthError::NotLoaded) => {
+            Err(reason @ (AuthError::NotLoaded | AuthError::NodeRemoved)) => {
                 return Err(Error::Loading(reason.to_string().into()));
             }
             Err(reason) => {

@@ -66,6 +66,8 @@ impl Driver {
         };
         self.removal
             .advance(Instant::now(), &status, self.node.layouts());
+        let is_removed = matches!(self.removal.state(), DecommissionState::Removed(_));
+        self.config.access.set_node_removed(is_removed);
         self.execute_removal_actions();
     }
 
