@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_tests::{Cluster, http, short_intervals, wait_until};
+use quorate_tests::{Cluster, http, quorate_command, short_intervals, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
@@ -237,4 +237,42 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
     };
     assert!(wait_until(SOON, is_back));
     assert!(wait_until(SOON, || put(&cluster, "again") == 204));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_put_fails_over_if_its_record_is_corrupt_on_a_sibling() {
+    let mut cluster = Cluster::init_as(6, 0, &["--nodes-per-machine", "2", "--partitions", "16"]);
+    let start_machine = |cluster: &mut Cluster, machine: u16| {
+        let file = format!("machine-{machine}.toml");
+        let mut server = quorate_command();
+        server.args(["server", "--config"]);
+        server.arg(cluster.client_config().with_file_name(file));
+        cluster.start_node_as(2 * machine - 1, &mut server);
+    };
+    (1..=3).for_each(|machine| start_machine(&mut cluster, machine));
+    (1..=6).for_each(|node| cluster.await_node(node));
+    let agent = http();
+    for number in 0..KEYS {
+        let url = cluster.url(1, "b", &format!("key-{number}?w=3"));
+        let put = || agent.put(&url).send(value(number));
+        assert!(wait_until(SOON, || put().is_ok_and(|r| r.status() == 204)));
+    }
+    cluster.stop_node(1, CLOSE_MAX);
+    let corrupted: usize = files(&cluster.data_dir(2))
+        .iter()
+        .filter(|path| path.extension().is_some_and(|e| e == "sst"))
+        .map(|path| corrupt(path))
+        .sum();
+    assert!(corrupted > 0);
+    start_machine(&mut cluster, 1);
+    (1..=2).for_each(|node| cluster.await_node(node));
+
+    // Node 1 hands half of these puts to node 2. A short value makes a put read the old record.
+    for number in 0..KEYS {
+        let url = cluster.url(1, "b", &format!("key-{number}"));
+        let mut response = agent.put(&url).send("new").expect("a response");
+        let body = response.body_mut().read_to_string().expect("a body");
+        assert!(!body.contains("problem:corrupt"), "{url}: {body}");
+    }
 }

@@ -101,8 +101,11 @@ impl RoutingBackend {
             () = wait_until_lost(sibling, deadline + RESPONSE_TIME_MAX) => None,
         };
         let may_retry = match &response {
-            Some(Response::Rejected(Rejection::Draining | Rejection::NodeRemoved)) => true,
-            Some(_) => false,
+            // This node would only add load, or find the same replicas missing.
+            Some(Response::Rejected(Rejection::Overloaded | Rejection::Unavailable { .. })) => {
+                false
+            }
+            Some(response) => response.may_succeed_elsewhere(),
             None => !request.is_write(),
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
