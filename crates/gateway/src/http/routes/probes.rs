@@ -11,7 +11,11 @@ use crate::http::response::render;
 use crate::shared::backend::MachineProbe;
 
 pub(crate) fn liveness(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
-    let alive = if params::parse_probe(parts.uri.query())? || gateway.is_machine_address {
+    if params::parse_probe(parts.uri.query())? {
+        let detail = "parameter 'all' applies only to /readyz.";
+        return Err(Problem::new(ProblemKind::BadParameter, detail).with_member("parameter", "all"));
+    }
+    let alive = if gateway.is_machine_address {
         gateway.backend.probe_machine(MachineProbe::NoneHangs)
     } else {
         Ok(())

@@ -3,18 +3,14 @@
 use super::{PATH, problems};
 
 /// Liveness check
-///
-/// At a machine address, the check fails if the event loop of any node hangs.
 #[utoipa::path(
     get,
     path = "/healthz",
-    params((
-        "all" = Option<bool>,
-        Query,
-        description = "Checks every node of the process. The value may be omitted.",
-    )),
     security(),
-    responses((status = 200, description = "Alive.", body = String), problems::Probe),
+    responses(
+        (status = 200, description = "Alive. At a machine address, no node hangs.", body = String),
+        problems::Probe,
+    ),
 )]
 pub(super) fn get_health() {}
 
