@@ -13,6 +13,7 @@ use crate::cluster::quorum::QuorumFailure;
 use crate::context::NodeContext;
 use crate::coordinator::paths::failover_candidates;
 use crate::coordinator::requirements::{QuorumRequirements, write_requirements};
+use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{
     ATTEMPTS_MAX, BucketCheck, Coordinator, KeyRead, RequestKind, Subrequest,
 };
@@ -64,18 +65,17 @@ impl Coordinator {
         let primaries = target.policy.placement.primaries(target.vnode.partition);
         let replicas: Vec<NodeId> = primaries.iter().map(|replica| replica.node).collect();
         write.target = target;
-        write.mark_dead_as_failed();
         write.requirements = requirements;
-        if !write.is_written() {
+        let is_written = write.is_written();
+        self.update_acks(id, WriteState::mark_dead_as_failed);
+        if !is_written {
             return; // The fan-out is still to come, and will use the current replicas.
         }
-        let before = write.hints_outstanding();
-        write.mark_promoted_replicas(&replicas);
-        let recipients: Vec<NodeId> = replicas
-            .into_iter()
-            .filter(|n| !write.was_sent_to(*n))
-            .collect();
-        self.hint_writes -= before - write.hints_outstanding();
+        let mut recipients = Vec::new();
+        self.update_acks(id, |write| {
+            write.mark_promoted_replicas(&replicas);
+            recipients.extend(replicas.iter().filter(|n| !write.was_sent_to(**n)));
+        });
         for node in recipients {
             self.send_write_to(cx, id, node);
         }

@@ -215,6 +215,19 @@ fn the_number_of_pending_hint_writes_is_limited() {
 }
 
 #[test]
+fn a_fallback_that_reconnects_during_a_write_counts_and_frees_its_hint_slot() {
+    let c = Cluster::limited(4, |l| l.hint_writes_max = 1);
+    let (mut c, p, f) = with_roles(c);
+    let write = c.submit(p[0], put(KEY, "v").with(w(3)));
+    c.unlink(p[0], f[0]);
+    c.link(p[0], f[0]);
+    c.close_links(p[1]);
+    c.settle();
+    assert!(c.is_written(write));
+    c.store(p[0], put(KEY, "w").with(w(3)));
+}
+
+#[test]
 fn fallbacks_count_only_for_the_quorum_of_their_own_region() {
     let regions = ["eu", "eu", "eu", "eu", "us", "us", "us"];
     let mut c = Cluster::in_regions(&regions);

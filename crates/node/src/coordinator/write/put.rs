@@ -195,7 +195,7 @@ impl Coordinator {
             cx.emit(Event::HintSkipped);
         } else if write.is_written() {
             cx.emit(Event::HintRequested);
-            write.fallbacks.add(hint.fallback, hint.primary);
+            write.add_fallback(hint.fallback, hint.primary);
             send_hint(cx, id, request_cx, write, hint);
             self.hint_writes += 1;
         }

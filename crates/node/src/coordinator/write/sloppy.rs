@@ -101,7 +101,7 @@ impl Coordinator {
         let replaced = unreachable.min_by_key(|replica| replica.region != me.region);
         write.stores_copy = replaced.is_some();
         if let Some(primary) = replaced {
-            write.fallbacks.add(me, primary);
+            write.add_fallback(me, primary);
             request_cx.explain(|log| log.add_fallback(&cx.layouts, me.node, primary.node));
             self.hint_writes += 1;
         }
@@ -109,7 +109,7 @@ impl Coordinator {
     }
 
     /// Applies `update` to a write's acknowledgements, and adjusts the count of outstanding hints.
-    pub(super) fn update_acks(&mut self, id: RequestId, update: impl FnOnce(&mut WriteState)) {
+    pub(crate) fn update_acks(&mut self, id: RequestId, update: impl FnOnce(&mut WriteState)) {
         if let Some(write) = self.write_state_mut(id) {
             let before = write.hints_outstanding();
             update(write);

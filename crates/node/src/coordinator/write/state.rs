@@ -272,6 +272,13 @@ impl WriteState {
             && !self.promoted.contains(&node)
     }
 
+    /// Assigns a fallback to a primary, and waits for its acknowledgement.
+    pub(crate) fn add_fallback(&mut self, fallback: ReplicaNode, primary: ReplicaNode) {
+        self.fallbacks.add(fallback, primary);
+        // A node that has reconnected during this write counts as failed until it is contacted.
+        self.acks.remove(&fallback.node);
+    }
+
     /// Records the local replica's results, applied at `now_ms`.
     pub(crate) fn mark_written(&mut self, written: Vec<WriteResult>, now_ms: u64) {
         self.written_ms = now_ms;
