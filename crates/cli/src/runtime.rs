@@ -1,24 +1,52 @@
-//! The single-threaded tokio runtime for commands, and signal handling.
+//! The tokio runtime for commands, and signal handling.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
 
+use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
+/// The maximum number of worker threads. A command has one connection per node, and more threads
+/// would mostly wait for the locks of these connections.
+const WORKERS_MAX: usize = 4;
+
 /// Runs a command's future to completion on a single thread. The work is socket I/O, so waking a
 /// second thread would cost more than it gains.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    block_on_with(Builder::new_current_thread(), work)
+}
+
+/// Like [`block_on`], for a command that one core would limit. The tasks that it spawns run on
+/// worker threads, which use at most half of the cores, because nodes may run on the same machine.
+/// A single worker would only add wake-ups, so small machines have none.
+pub(crate) fn block_on_workers<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let workers = (cores / 2).min(WORKERS_MAX);
+    if workers < 2 {
+        return block_on(work);
+    }
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(workers);
+    block_on_with(builder, work)
+}
+
+fn block_on_with<T>(
+    builder: Builder,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let mut result = None;
-    run(pin!(async { result = Some(work.await) }))?;
+    run(builder, pin!(async { result = Some(work.await) }))?;
     result.expect("task panicked or was cancelled")
 }
 
 /// Builds the runtime and runs `work` on it. Deliberately not generic, so that the runtime code is
 /// compiled once instead of once per command.
-fn run(work: Pin<&mut dyn Future<Output = ()>>) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
+fn run(mut builder: Builder, work: Pin<&mut dyn Future<Output = ()>>) -> Result<(), Failure> {
+    let runtime = builder
         .enable_all()
         .build()
         .map_err(|error| Failure::io("start the runtime", &error))?;

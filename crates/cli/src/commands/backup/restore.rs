@@ -108,7 +108,7 @@ impl RestoreArgs {
             credentials: self.credentials,
             bytes_per_second: rate_limit(self.bytes_per_second),
         };
-        let (backups, manifest, restored) = runtime::block_on(async {
+        let (backups, manifest, restored) = runtime::block_on_workers(async {
             let client = self.key.cluster.connect().await?;
             let repository = self.key.open(&self.from)?;
             let backups = load_catalog(&repository, &self.from).await?;
