@@ -15,6 +15,7 @@ mod blocked_log;
 mod bucket_updates;
 mod ca_expiry;
 mod ca_rotation;
+mod catch_up;
 mod certificate_files;
 mod certificates;
 mod checklist;

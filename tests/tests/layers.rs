@@ -119,7 +119,7 @@ fn context_imports_follow_the_layers() {
     let layers = &[
         "freshness",
         "NodeContext Peer Waiter",
-        "backlog lag_probe reconcile timeouts tombstone_count",
+        "backlog lag_probe reconcile stream_page timeouts tombstone_count",
         "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler",
         "consensus pending_requests records",
         "commit_reports lifecycle",

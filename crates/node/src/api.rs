@@ -264,6 +264,8 @@ pub enum Event {
     KeyReconciled,
     /// A page of a stream was merged.
     PageStreamed,
+    /// A peer has agreed to stream the records that a vnode has missed.
+    IncrementalStreamStarted,
     /// This node found that it has lost state that it had acknowledged.
     LossDetected,
     /// A vnode that had lost state has recovered all of it from the other replicas.

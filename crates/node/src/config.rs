@@ -156,6 +156,9 @@ pub struct Limits {
     /// yields to requests. One work unit corresponds to reading one small record, and 512 units
     /// take about half a millisecond.
     pub slice_units: usize,
+    /// The minimum number of divergent keys for which an exchange requests a stream. The simulator
+    /// uses lower values, because its vnodes have few keys.
+    pub stream_missed_keys_min: usize,
     /// The minimum number of rows for a range delete; fewer rows are deleted individually. With a
     /// much lower threshold, range tombstones would slow down reads.
     pub range_delete_rows_min: usize,
@@ -258,6 +261,7 @@ impl Default for Limits {
             list_escalation_timeout: Duration::from_secs(1),
             reconnect_grace: Duration::from_millis(700),
             slice_units: 512,
+            stream_missed_keys_min: 32,
             range_delete_rows_min: 512,
             slice_pause: Duration::ZERO,
             clock_page_bytes: quorate_causal::PAGE_BYTES_MAX,

@@ -191,7 +191,7 @@ pub struct TombstonesRequest {
     pub from: Option<Bytes>,
 }
 
-/// Requests the next page of a vnode's records, when streaming the whole vnode.
+/// Requests the next page of a vnode's records, in storage order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct StreamRequest {
@@ -203,6 +203,11 @@ pub struct StreamRequest {
     /// The receiver declines to stream if its vnode has fewer keys than this. 0 once the stream has
     /// begun.
     pub keys_min: u64,
+    /// The encoded dots that the requesting vnode has seen, for an incremental stream. The other
+    /// replica then omits the records that have no other live dot. It agrees to stream if many of
+    /// its dots are missing, whatever `keys_min` is. Version 0.2 skips this field.
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
+    pub seen: Option<Bytes>,
 }
 
 /// One page of a vnode's records, in reply to a [`StreamRequest`].

@@ -172,6 +172,11 @@ pub(crate) struct StreamState {
     pub(super) next: Option<Bytes>,
     /// The minimum key count that the sender must have, or 0 once it has agreed.
     pub(super) keys_min: u64,
+    /// The encoded dots that this vnode had seen before the stream, if it sends them.
+    pub(super) seen: Option<Bytes>,
+    /// Whether the sender has agreed only because of these dots, and has too few keys for a full
+    /// stream.
+    pub(super) is_incremental: bool,
     /// The sender's key count, once it has agreed.
     pub(super) sender_keys: u64,
     /// The records that have yet to be merged.
@@ -315,7 +320,13 @@ impl AntiEntropy {
                 ExchangePhase::Parts(ranges),
                 Some(MaintenanceReply::Parts(local)),
                 Some(MaintenanceReply::Parts(remote)),
-            ) => queue_differences(&mut exchange, &ranges, &local, &remote),
+            ) => {
+                let is_valid = queue_differences(&mut exchange, &ranges, &local, &remote);
+                if is_valid && !exchange.has_tried_stream && exchange.has_many_divergent_keys(cx) {
+                    exchange.try_stream(cx);
+                }
+                is_valid
+            }
             (ExchangePhase::Reconcile(sent), _, Some(MaintenanceReply::Records(records))) => {
                 if records.len() <= sent.len() {
                     self.update_record_size_estimate(&sent, &records);
@@ -332,9 +343,6 @@ impl AntiEntropy {
                         exchange.cost.keys += records.len() as u64;
                         exchange.release_permit();
                         return self.take_next_step(cx, exchange);
-                    }
-                    if lacks_most_keys(&sent) {
-                        exchange.try_stream(cx);
                     }
                     let returned = sent.into_iter().zip(records).map(|(sent, record)| {
                         let record = record.unwrap_or_else(|| exchange.outgoing(&sent).record);
@@ -670,13 +678,6 @@ impl AntiEntropy {
         };
         self.on_exchange_ended(cx, exchange, cost);
     }
-}
-
-/// Guesses whether this replica lacks most of the vnode's keys. True if it lacked three quarters of
-/// the keys in `sent`, a full batch.
-fn lacks_most_keys(sent: &[KeyRecord]) -> bool {
-    let missing = sent.iter().filter(|entry| entry.record.is_empty()).count();
-    4 * missing >= 3 * MAINTENANCE_KEYS_MAX
 }
 
 /// Adds the subranges and keys that differ to the exchange. Returns false if a reply does not match

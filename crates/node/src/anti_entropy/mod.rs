@@ -4,7 +4,7 @@
 //! This file decides which replicas exchange, and when. Client-requested exchanges come first
 //! (`on_demand`), then divergent vnodes, then interrupted exchanges. `exchange` has the steps of
 //! one exchange, and `reconcile` merges the received records. `catch_up` schedules exchanges with
-//! another region after a network partition. `stream` fills a vnode that lacks most of its data.
+//! another region after a network partition. `stream` fills a vnode that lacks much of its data.
 //!
 //! The Merkle roots show which vnodes differ (`roots`). A node compares them with each peer in
 //! turn, once per anti-entropy interval (`routine`), and whenever a peer reconnects.
@@ -24,6 +24,7 @@ mod reconnects;
 pub(crate) mod roots;
 pub(crate) mod routine;
 pub(crate) mod stream;
+pub(crate) mod stream_sender;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,10 +1,17 @@
-//! Bulk streaming, as in Cassandra's bootstrap: a vnode that lacks most data gets the records of
+//! Bulk streaming, as in Cassandra's bootstrap: a vnode that lacks much data gets the records of
 //! another replica by a sequential scan. This needs no Merkle tree, no random read at the sender,
-//! and few commits.
+//! and few commits. This is the receiving side; [`super::stream_sender`] has the other.
 //!
-//! An anti-entropy exchange pauses for a stream. A bootstrapping or recovering vnode requests one
-//! as soon as the roots differ, and so does any vnode whose exchange yields mostly keys that it
-//! lacks. The peer agrees if it has more than twice as many keys. The exchange restarts afterwards.
+//! An anti-entropy exchange pauses for a stream, and restarts afterwards. A bootstrapping or
+//! recovering vnode requests one as soon as the roots differ, and any other vnode once its exchange
+//! finds that many keys differ. There are two kinds:
+//!
+//! - A *full* stream has all records. The peer agrees if it has more than twice as many keys.
+//! - An *incremental* stream has only records with values that the vnode has not seen. A complete
+//!   vnode requests it by sending its seen dots. The peer agrees if many of its own are missing.
+//!
+//! If the peer gets dots and also has twice as many keys, it still skips records. The receiver
+//! treats such a stream as a full one: it reports the progress, and stores its position.
 //!
 //! *Invariant:* a stream only merges whole records. It does not copy the sender's vector clock, and
 //! does not count as an exchange (rules R2 and R4). It may therefore miss keys that are written
@@ -16,9 +23,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use quorate_causal::DotSet;
+use quorate_merkle::position;
 use quorate_protocol::{
-    MaintenanceReply, MaintenanceRequest, ReconcileRequest, ReplicaReply, RootRequest, StreamPage,
-    StreamRequest, TreeRangesRequest, VnodeId,
+    MaintenanceRequest, ReconcileRequest, RootRequest, StreamPage, StreamRequest,
+    TreeRangesRequest, VnodeId,
 };
 
 use crate::anti_entropy::AntiEntropy;
@@ -29,14 +38,24 @@ use crate::context::jobs::Job;
 use crate::logging::Cause;
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
 use crate::replica::rows::prefetch::KeyIterator;
-use crate::replica::units::{cost, rejected};
-use crate::replica::unreadable;
+use crate::replica::units::cost;
 use crate::time::Time;
 
 /// The cost of merging a streamed key, in work units. The bytes of its record cost extra.
 const KEY_UNITS: usize = 5;
+/// An incremental stream is used if at least one key in this many differs. Skipping that many small
+/// records costs less than an exchange spends on one key.
+const SCANNED_PER_MISSED_KEY_MAX: u64 = 32;
+/// The maximum number of intervals in the dots of an incremental stream. Each page request repeats
+/// them. A hole takes about 4 bytes, and an actor about 20.
+const SEEN_INTERVALS_MAX: usize = 4_096;
 
 impl StreamState {
+    /// Whether the sender has agreed to stream.
+    fn has_begun(&self) -> bool {
+        self.keys_min == 0
+    }
+
     /// Returns the keys that the next time slice can merge with a budget of `units` work units.
     pub(crate) fn next_keys(&self, units: usize) -> impl KeyIterator<'_> {
         self.records
@@ -56,12 +75,18 @@ pub(crate) struct StreamingStats {
     merged_keys: u64,
 }
 
-/// Returns the local key count of a vnode, or 0 if it is unknown.
-fn local_key_count(cx: &NodeContext, vnode: VnodeId) -> u64 {
+/// Whether `missed` writes among `keys` keys are transferred more cheaply by a scan of all these
+/// keys than by an exchange.
+pub(super) fn is_worth_scanning(cx: &NodeContext, missed: u64, keys: u64) -> bool {
+    missed >= cx.config.limits.stream_missed_keys_min as u64
+        && missed >= keys / SCANNED_PER_MISSED_KEY_MAX
+}
+
+/// Returns a copy of the dots that a vnode has seen, if they are loaded and small enough to send.
+pub(super) fn seen_dots_if_small(cx: &NodeContext, vnode: VnodeId) -> Option<DotSet> {
     cx.replica
         .vnodes
-        .hashes(vnode)
-        .map_or(0, |sums| sums.tree.count())
+        .seen_dots_within(vnode, SEEN_INTERVALS_MAX)
 }
 
 impl Exchange {
@@ -70,12 +95,45 @@ impl Exchange {
         matches!(self.step, ExchangePhase::Page) && cx.is_in_own_region(self.peer)
     }
 
+    /// Whether the divergent keys that are listed so far suggest that a stream is worth its scan.
+    ///
+    /// Keys are spread evenly over the positions of the Merkle tree, which the exchange lists in
+    /// order. So the divergent keys are compared with the number of keys in the interval that they
+    /// span.
+    pub(super) fn has_many_divergent_keys(&self, cx: &NodeContext) -> bool {
+        let positions: Vec<u64> = self
+            .keys
+            .iter()
+            .filter(|(bucket, _)| cx.is_accessible(*bucket, self.vnode.keyspace))
+            .map(|(bucket, key)| position(&bucket.0, key))
+            .collect();
+        let (Some(first), Some(last)) = (positions.iter().min(), positions.iter().max()) else {
+            return false;
+        };
+        let span = u128::from(last - first);
+        let keys_in_span =
+            (u128::from(cx.replica.vnodes.key_count(self.vnode)) * span) >> u64::BITS;
+        is_worth_scanning(cx, positions.len() as u64, keys_in_span as u64)
+    }
+
+    /// Returns the encoded dots with which to request an incremental stream, if it may.
+    fn dots_for_stream(&self, cx: &NodeContext) -> Option<Bytes> {
+        // An incomplete vnode may have lost values whose dots it has seen. A peer may reject a
+        // request with dots, which would fail an on-demand repair.
+        if self.adopts || self.demanded || cx.replica.disk.is_full() {
+            return None;
+        }
+        seen_dots_if_small(cx, self.vnode).map(|dots| dots.encode())
+    }
+
     /// Makes the next step a stream request, unless the exchange has already made one.
     pub(crate) fn try_stream(&mut self, cx: &mut NodeContext) {
         if self.has_tried_stream || self.is_final_sync {
             return;
         }
         self.has_tried_stream = true;
+        // Streams have their own pool of permits.
+        self.release_permit();
         cx.replica.vnodes.set_peer_seen(self.vnode, None);
         let position = cx.replica.disk.stream_position(self.vnode);
         // A new stream requires a sender with more than twice the local key count. A resumed stream
@@ -83,7 +141,9 @@ impl Exchange {
         let factor = if position.is_some() { 1 } else { 2 };
         self.stream = Some(StreamState {
             next: Some(position.unwrap_or_default()),
-            keys_min: factor * local_key_count(cx, self.vnode) + 1,
+            keys_min: factor * cx.replica.vnodes.key_count(self.vnode) + 1,
+            seen: None,
+            is_incremental: false,
             sender_keys: 0,
             records: VecDeque::new(),
         });
@@ -92,7 +152,7 @@ impl Exchange {
 
 impl AntiEntropy {
     /// Whether to reject a peer's anti-entropy request because the vnode is being filled by a
-    /// stream. The exchange would transfer the same keys as the stream.
+    /// full stream. The exchange would transfer the same keys as the stream.
     pub(crate) fn should_reject_during_stream(
         &self,
         cx: &NodeContext,
@@ -101,14 +161,14 @@ impl AntiEntropy {
         let (vnode, is_busy) = match request {
             MaintenanceRequest::Parts(TreeRangesRequest { vnode, .. })
             | MaintenanceRequest::Reconcile(ReconcileRequest { vnode, .. }) => {
-                (*vnode, self.awaits_stream(cx, *vnode))
+                (*vnode, self.awaits_full_stream(cx, *vnode))
             }
             // Reject a request for the seen dots during a stream, when the dot clock has a gap for
             // most keys and the response would be large. Do not reject it before the stream begins,
             // because two vnodes that both await a stream would then wait for each other.
             MaintenanceRequest::Root(RootRequest {
                 vnode, seen: true, ..
-            }) => (*vnode, self.is_streaming(*vnode)),
+            }) => (*vnode, self.is_streaming_fully(*vnode)),
             _ => return false,
         };
         // A bootstrapping vnode never rejects, because an operator may pause its bootstrap, and the
@@ -117,15 +177,25 @@ impl AntiEntropy {
         is_busy && !cx.is_bootstrapping(vnode) && !cx.replica.disk.is_full()
     }
 
-    /// Whether a local vnode is receiving a stream, or is about to request one.
-    fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
-        cx.replica.vnodes.needs_stream(vnode) || self.is_streaming(vnode)
+    /// Whether a local vnode is receiving a full stream, or is about to request one.
+    pub(super) fn awaits_full_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
+        cx.replica.vnodes.needs_stream(vnode) || self.is_streaming_fully(vnode)
     }
 
-    /// Whether a peer has agreed to stream to this vnode.
-    fn is_streaming(&self, vnode: VnodeId) -> bool {
-        let stream = self.in_progress.get(&vnode).and_then(|e| e.stream.as_ref());
-        stream.is_some_and(|stream| stream.keys_min == 0)
+    /// Returns the stream to this vnode, if a peer has agreed to one.
+    fn incoming_stream(&self, vnode: VnodeId) -> Option<&StreamState> {
+        let stream = self.in_progress.get(&vnode)?.stream.as_ref()?;
+        stream.has_begun().then_some(stream)
+    }
+
+    fn is_streaming_fully(&self, vnode: VnodeId) -> bool {
+        self.incoming_stream(vnode)
+            .is_some_and(|stream| !stream.is_incremental)
+    }
+
+    pub(super) fn is_streaming_incrementally(&self, vnode: VnodeId) -> bool {
+        self.incoming_stream(vnode)
+            .is_some_and(|stream| stream.is_incremental)
     }
 
     /// Returns the number of keys streamed so far, and an estimate of those remaining. A vnode
@@ -133,7 +203,7 @@ impl AntiEntropy {
     /// is waiting, or if no stream has begun.
     pub(crate) fn streaming_progress(&mut self, cx: &NodeContext) -> Option<(u64, u64)> {
         let mut waiting = cx.vnodes_in_use();
-        waiting.retain(|vnode| self.awaits_stream(cx, *vnode));
+        waiting.retain(|vnode| self.awaits_full_stream(cx, *vnode));
         if waiting.is_empty() {
             self.copied = StreamingStats::default();
         }
@@ -147,39 +217,9 @@ impl AntiEntropy {
                 .map(|stream| stream.sender_keys)
                 .filter(|keys| *keys > 0)
                 .unwrap_or(average);
-            remaining += sender_keys.saturating_sub(local_key_count(cx, vnode));
+            remaining += sender_keys.saturating_sub(cx.replica.vnodes.key_count(vnode));
         }
         Some((self.copied.merged_keys, remaining.max(1)))
-    }
-
-    /// Reads the next page of a stream for another replica.
-    pub(crate) fn read_stream_page(
-        &self,
-        cx: &NodeContext,
-        request: &StreamRequest,
-        units: usize,
-    ) -> ReplicaReply {
-        let reply = |page| ReplicaReply::Maintenance(Box::new(MaintenanceReply::Stream(page)));
-        let vnode = request.vnode;
-        let keys = local_key_count(cx, request.vnode);
-        // Decline if this vnode has too few keys. Also decline if it awaits a stream itself,
-        // because it would end the outgoing stream too early.
-        if keys < request.keys_min || (request.keys_min > 0 && self.awaits_stream(cx, vnode)) {
-            return reply(None);
-        }
-        let is_wanted = |bucket| cx.buckets.generation_keyspace(bucket) == Some(vnode.keyspace);
-        let page = cx
-            .replica
-            .record_page(vnode.partition, &request.from, units, is_wanted);
-        let page = match page {
-            Ok(page) => page,
-            Err(error) => return rejected(unreadable(&error)),
-        };
-        reply(Some(StreamPage {
-            records: page.records,
-            next: page.next.map(Bytes::from),
-            keys,
-        }))
     }
 
     /// Requests the next page, or restarts the exchange after the last one.
@@ -187,7 +227,7 @@ impl AntiEntropy {
         &mut self,
         cx: &mut NodeContext,
         mut exchange: Exchange,
-        stream: StreamState,
+        mut stream: StreamState,
     ) {
         let vnode = exchange.vnode;
         let peer = exchange.peer;
@@ -198,20 +238,27 @@ impl AntiEntropy {
             };
         };
         cx.health.slowness.record_load(cx.now);
+        if !self.has_budget(cx.now, peer) {
+            exchange.stream = Some(stream);
+            exchange.step = ExchangePhase::AwaitsBudget;
+            return self.store_exchange(exchange);
+        }
+        if !stream.has_begun() {
+            // Copy the dots only now. The peer would count the writes during a wait as missed.
+            stream.seen = exchange.dots_for_stream(cx);
+        }
         let request = MaintenanceRequest::Stream(StreamRequest {
             vnode,
             from,
             keys_min: stream.keys_min,
+            seen: stream.seen.clone(),
         });
-        let has_begun = stream.keys_min == 0;
+        // Reserve budget for the page, unless the peer may well decline. Each exchange of a
+        // recovering vnode asks for a full stream.
+        let expects_page = stream.has_begun() || stream.seen.is_some();
         exchange.stream = Some(stream);
-        if !self.has_budget(cx.now, peer) {
-            exchange.step = ExchangePhase::AwaitsBudget;
-            return self.store_exchange(exchange);
-        }
         exchange.step = ExchangePhase::Page;
-        // Reserve budget for the page, except in the first request, which may be declined.
-        if has_begun {
+        if expects_page {
             self.reserve_budget(cx, &mut exchange, PAGE_BYTES_MAX as u64);
         }
         self.store_exchange(exchange);
@@ -224,6 +271,7 @@ impl AntiEntropy {
         let mut exchange = Exchange::new(old.vnode, old.peer, cx.now);
         exchange.has_tried_stream = true;
         exchange.demanded = old.demanded;
+        exchange.is_routine = old.is_routine && !old.learned;
         exchange.cost = old.cost;
         exchange.learned = old.learned;
         self.send_first_request(cx, exchange, false);
@@ -236,7 +284,7 @@ impl AntiEntropy {
         mut exchange: Exchange,
         page: Option<StreamPage>,
     ) {
-        let Some(page) = page else {
+        let (Some(page), Some(mut stream)) = (page, exchange.stream.take()) else {
             return self.restart_after_stream(cx, exchange);
         };
         let vnode = exchange.vnode;
@@ -253,7 +301,7 @@ impl AntiEntropy {
             );
         }
         // Reject duplicate keys, because a merge does not see earlier records of its own commit.
-        let from = exchange.stream.as_ref().and_then(|s| s.next.as_ref());
+        let from = stream.next.as_ref();
         if !records.is_sorted_by(|a, b| (a.bucket, &a.key) < (b.bucket, &b.key))
             || page.next.as_ref().is_some_and(|next| Some(next) <= from)
         {
@@ -266,17 +314,20 @@ impl AntiEntropy {
         if let Err(rejection) = cx.add_job(None, Time(u64::MAX), Job::MergePage(vnode)) {
             return self.interrupt_exchange(cx, &exchange, rejection.into());
         }
-        let sender_keys = page.keys.min(u32::MAX.into());
-        if exchange.stream.as_ref().is_some_and(|s| s.keys_min > 0) {
-            self.copied.streams += 1;
-            self.copied.sender_keys += sender_keys;
+        stream.sender_keys = page.keys.min(u32::MAX.into());
+        if !stream.has_begun() {
+            stream.is_incremental = stream.seen.is_some() && page.keys < stream.keys_min;
+            if stream.is_incremental {
+                cx.emit(Event::IncrementalStreamStarted);
+            } else {
+                self.copied.streams += 1;
+                self.copied.sender_keys += stream.sender_keys;
+            }
         }
-        exchange.stream = Some(StreamState {
-            next: page.next,
-            keys_min: 0,
-            sender_keys,
-            records: records.into(),
-        });
+        stream.next = page.next;
+        stream.keys_min = 0;
+        stream.records = records.into();
+        exchange.stream = Some(stream);
         exchange.step = ExchangePhase::MergePage;
         self.store_exchange(exchange);
     }
@@ -301,12 +352,16 @@ impl AntiEntropy {
                 records.push(received);
             }
         }
-        if let Err(rejection) = cx.replica.merge_streamed(vnode, &records) {
+        // An incremental stream stores no position, or it could be resumed as a full one.
+        let is_full = exchange.stream.as_ref().is_some_and(|s| !s.is_incremental);
+        if let Err(rejection) = cx.replica.merge_streamed(vnode, &records, is_full) {
             self.interrupt_exchange(cx, &exchange, rejection.into());
             return false;
         }
         exchange.cost.keys += records.len() as u64;
-        self.copied.merged_keys += records.len() as u64;
+        if is_full {
+            self.copied.merged_keys += records.len() as u64;
+        }
         exchange.learned |= !records.is_empty();
         if exchange
             .stream

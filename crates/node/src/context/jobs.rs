@@ -9,13 +9,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_protocol::{
-    Header, Rejection, ReplicaRequest, RequestId, RootRequest, StreamRequest, VnodeId,
-};
+use quorate_protocol::{Header, Rejection, ReplicaRequest, RequestId, RootRequest, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::api::WorkClass;
 use crate::context::reconcile::ReconcileJob;
+use crate::context::stream_page::StreamPageJob;
 use crate::context::tombstone_count::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::Replica;
@@ -61,7 +60,7 @@ pub(crate) enum Job {
     /// Merges records that another replica has sent.
     Reconcile(WorkClass, ReconcileJob),
     /// Returns the next records of a stream.
-    Stream(StreamRequest),
+    Stream(StreamPageJob),
     /// Merges the records or tombstones received in a vnode's exchange.
     Merge(WorkClass, VnodeId),
     /// Merges the page received in a vnode's stream.
@@ -210,7 +209,7 @@ impl JobQueue {
         self.queue.retain(|queued| match &queued.job {
             Job::Root(request) => is_held(request.vnode),
             Job::Roots(roots) => roots.vnodes().all(&is_held),
-            Job::Stream(request) => is_held(request.vnode),
+            Job::Stream(page) => is_held(page.vnode),
             Job::Parts(_, parts) => is_held(parts.vnode()),
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
             // Drop the job. A new one will load the hashes of the vnodes that this node holds now.

@@ -30,6 +30,7 @@ pub(crate) mod records;
 pub(crate) mod regions;
 pub(crate) mod replicas;
 pub(crate) mod scheduler;
+pub(crate) mod stream_page;
 pub(crate) mod timeouts;
 mod tombstone_count;
 

@@ -113,6 +113,12 @@ impl Inspector<'_> {
         Ok(seen)
     }
 
+    /// The vnode of a key.
+    #[must_use]
+    pub fn vnode(&self, bucket: &str, key: &str) -> VnodeId {
+        self.cx.target(bucket, key).vnode
+    }
+
     /// The encoded record of a key on this replica, if it has one.
     #[must_use]
     pub fn stored(&self, bucket: &str, key: &str) -> Option<Bytes> {

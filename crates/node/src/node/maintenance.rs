@@ -23,6 +23,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::{PendingRequest, RESPONSE_TIMEOUT, RequestPurpose};
 use crate::context::reconcile::ReconcileJob;
+use crate::context::stream_page::StreamPageJob;
 use crate::gc::tombstone_gc::sync_period;
 use crate::host_stats::LowDiskSpace;
 use crate::logging::{Cause, key_hash, log_failure, log_warn};
@@ -382,8 +383,14 @@ impl Node {
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::Stream(message) => {
+                let Waiter::Peer(from, _) = waiter else {
+                    return;
+                };
                 self.cx.health.slowness.record_load(self.cx.now);
-                return self.cx.add_maintenance_job(waiter, Job::Stream(message));
+                match StreamPageJob::new(from, message) {
+                    Ok(job) => return self.cx.add_maintenance_job(waiter, Job::Stream(job)),
+                    Err(rejection) => Err(rejection),
+                }
             }
             MaintenanceRequest::Parts(message) => match RangeHashJob::new(&message) {
                 Ok(job) => {

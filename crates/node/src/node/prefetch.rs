@@ -190,7 +190,7 @@ impl Node {
             Job::Roots(roots) => roots.prefetch_targets(cx.now, replica, units),
             Job::Parts(_, parts) => parts.prefetch_targets(replica, units),
             Job::Reconcile(_, reconcile) => reconcile.prefetch_targets(cx, units),
-            Job::Stream(message) => vec![prefetch::page(message.vnode, &message.from, units)],
+            Job::Stream(page) => vec![page.prefetch_target(units)],
             Job::Merge(_, vnode) | Job::MergePage(vnode) => {
                 self.anti_entropy.merge_prefetch_targets(cx, *vnode, units)
             }

@@ -65,16 +65,16 @@ impl Node {
         {
             units = units.min(BUSY_COPY_UNITS);
         }
+        let is_late = queued.deadline <= now.after(RESPONSE_TIMEOUT / 2);
         let reply = match &mut queued.job {
             Job::Scan(scan) => scan.run_next_slice(&mut self.cx.replica, units),
             Job::Root(message) => self.cx.replica.build_root_reply(message, units),
             Job::Roots(roots) => roots.run_next_slice(now, &mut self.cx.replica, units),
-            Job::Stream(message) => {
-                Some(self.anti_entropy.read_stream_page(&self.cx, message, units))
-            }
+            Job::Stream(page) => self
+                .anti_entropy
+                .stream_page_slice(&self.cx, page, units, is_late),
             Job::Parts(_, parts) => parts.run_next_slice(&mut self.cx.replica, units),
             Job::Reconcile(_, reconcile) => {
-                let is_late = queued.deadline <= now.after(RESPONSE_TIMEOUT / 2);
                 let reply = self.cx.reconcile_slice(reconcile, units, is_late);
                 if let Some(Waiter::Peer(from, _)) = &queued.waiter
                     && reply.is_some()

@@ -1,4 +1,5 @@
-//! A replica that has missed many overwrites catches up with one in its region.
+//! A replica that has missed many overwrites catches up with one in its region by an exchange, as
+//! it does when no incremental stream is possible.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ const KEYS: usize = 1_500;
 
 /// Node 2 has missed an overwrite of every key.
 fn with_missed_overwrites() -> PopulatedCluster {
-    let mut filled = PopulatedCluster::new(KEYS, no_maintenance());
+    let mut filled = PopulatedCluster::new(KEYS, without_catch_up_streams());
     for i in 0..KEYS {
         filled.put(i, &[0, 1]);
     }
@@ -59,7 +60,7 @@ fn withheld_records_are_sent_if_the_peer_lacks_them() {
 /// The exchange is interrupted at the first value that node 2 cannot store.
 #[test]
 fn a_full_node_sends_its_records_to_a_peer_that_is_ahead() {
-    let mut filled = PopulatedCluster::new(2, no_maintenance());
+    let mut filled = PopulatedCluster::new(2, without_catch_up_streams());
     filled.keys.sort();
     filled.put(0, &[0, 1]);
     exchange(&mut filled.c);
@@ -79,7 +80,7 @@ fn a_full_node_sends_its_records_to_a_peer_that_is_ahead() {
 fn an_exchange_pauses_while_the_disk_backlog_is_full() {
     let limits = Limits {
         disk_backlog_bytes_max: 2_000,
-        ..no_maintenance()
+        ..without_catch_up_streams()
     };
     let mut filled = PopulatedCluster::new(100, limits);
     for i in 0..100 {
@@ -92,7 +93,7 @@ fn an_exchange_pauses_while_the_disk_backlog_is_full() {
 
 /// Node 2 lacks many keys of each vnode, except for the vnode that has only "key".
 fn with_missing_keys() -> (Cluster, Vec<String>) {
-    let mut c = Cluster::at_rest(3, no_maintenance());
+    let mut c = Cluster::at_rest(3, without_catch_up_streams());
     let small = c.vnode("key");
     let mut keys: Vec<String> = (0..KEYS).map(|i| format!("key-{i}")).collect();
     keys.retain(|key| c.vnode(key) != small);

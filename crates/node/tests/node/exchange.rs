@@ -246,7 +246,7 @@ fn a_failed_exchange_does_not_affect_others() {
 fn all_exchanges_share_one_budget() {
     let limits = Limits {
         anti_entropy_bytes_per_second: 500_000,
-        ..no_maintenance()
+        ..without_catch_up_streams()
     };
     let mut c = Cluster::at_rest(3, limits);
     let value = "v".repeat(1_000);

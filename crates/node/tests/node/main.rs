@@ -50,6 +50,7 @@ mod headers;
 mod health;
 mod hints;
 mod idle_peers;
+mod incremental_streams;
 mod interleavings;
 mod key_counts;
 mod keyspace_purge;

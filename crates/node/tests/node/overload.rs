@@ -19,7 +19,7 @@ const WRITES_IN_FLIGHT: usize = 10;
 fn comparing() -> Limits {
     Limits {
         anti_entropy_interval: 4 * SECOND,
-        ..no_maintenance()
+        ..without_catch_up_streams()
     }
 }
 

@@ -160,7 +160,8 @@ fn a_complete_vnode_that_lacks_most_keys_gets_a_stream() {
     filled.c.start_exchanges(2, 0);
     filled.c.run_for(5 * SECOND);
     filled.assert_equal();
-    assert_eq!(filled.c.event_count(2, "PageStreamed"), 6);
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 3);
+    assert_eq!(filled.c.total("KeyReconciled"), 0);
 }
 
 #[test]
@@ -285,6 +286,7 @@ fn a_stream_has_only_the_present_buckets_of_its_keyspace() {
         vnode,
         from: Bytes::new(),
         keys_min: 0,
+        seen: None,
     });
     submit(c, sender, asked);
     c.run_without(SECOND, |envelope| page_in(envelope).is_some());

@@ -11,6 +11,7 @@ mod responses;
 mod snapshots;
 mod status;
 mod storage;
+pub(crate) mod streams;
 pub(crate) mod ttl_searches;
 
 use self::keyspace_purge::KeyspacePurgeChecker;

@@ -76,6 +76,14 @@ pub enum Mutant {
     HideRemovals,
     /// Anti-entropy exchanges report that they have reconciled all differences, but do nothing.
     ExchangeNothing,
+    /// An incremental stream includes records whose values the requester has seen.
+    StreamSeenValues,
+    /// An incremental stream omits some values that the requester has not seen.
+    SkipUnseenValues,
+    /// A replica agrees to an incremental stream, however few writes the requester lacks.
+    ScanForFewWrites,
+    /// A replica that lacks many writes lets its peer push them, instead of requesting a stream.
+    DeclineWhileBehind,
     /// A node that knows a new layout accepts writes that reference only the old one (against rule
     /// R4).
     TakeOldWrites,
@@ -284,6 +292,10 @@ impl Mutant {
             | Mutant::MarkAllSelfContained
             | Mutant::CarryBesideSiblings
             | Mutant::PurgeUnconfirmed
+            | Mutant::StreamSeenValues
+            | Mutant::SkipUnseenValues
+            | Mutant::ScanForFewWrites
+            | Mutant::DeclineWhileBehind
             | Mutant::OverwriteEverywhere => Profile::focused(TargetScenario::MissedOverwrites),
             Mutant::HideRemovals => Profile {
                 partitions: 1,

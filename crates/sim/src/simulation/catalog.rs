@@ -4,6 +4,7 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use crate::checkers::operation_ids::OperationIdChecker;
+use crate::checkers::streams::StreamChecker;
 use crate::checkers::ttl_searches::TtlSearchChecker;
 use crate::clients::OperationMix;
 use crate::fault_model::FaultKind;
@@ -56,6 +57,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     let layout = &world.cluster.first_layout;
     let is_calm = world.scope.is_calm;
     let linearizable_rng = SharedRng::new(stream(seed, 52));
+    if profile.focus == Some(TargetScenario::MissedOverwrites) {
+        actors.add_checker(StreamChecker::default());
+    }
     if profile.collections {
         actors.add_workload(LargeCollectionWorkload::new(seed, profile));
     } else if profile.focus == Some(TargetScenario::Duplicates) {

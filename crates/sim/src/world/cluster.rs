@@ -133,6 +133,9 @@ impl Cluster {
             // events in between.
             limits: Limits {
                 slice_units: 10,
+                // With the default, a node requests no incremental stream for so few keys.
+                stream_missed_keys_min: [1, 2, 4, self.limits.stream_missed_keys_min]
+                    [choice(5) % 4],
                 range_delete_rows_min: 1 + i % 2,
                 clock_page_bytes: 4,
                 // On half of the nodes, the active keys do not fit into the cache.

@@ -9,7 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod events;
 pub(crate) mod fault_log;
 pub(crate) mod host;
-mod mutants;
+pub(crate) mod mutants;
 mod nodes;
 pub(crate) mod rpc;
 mod sent_values;

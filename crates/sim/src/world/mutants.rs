@@ -10,7 +10,7 @@ use quorate_node::{Input, Node, Overwrite};
 use quorate_protocol::{
     Action, BucketAction, BucketKind, DotStatus, Header, KeyWrite, LayoutReply, LayoutRequest,
     LiveLayouts, MaintenanceReply, MaintenanceRequest, MergeRequest, Message, PropertyChanges,
-    Quorum, Rejection, ReplicaReply, ReplicaRequest, Request, VoterState,
+    Quorum, Rejection, ReplicaReply, ReplicaRequest, Request, StreamRequest, VoterState,
 };
 use quorate_ring::{Keyspace, Layout, NodeId};
 use quorate_storage::{Batch, DurabilityLevel, Family, Op as RowOp, OpKind, Storage as _};
@@ -437,6 +437,17 @@ impl Mutator {
                     }
                 }
             }
+            (
+                Mutant::StreamSeenValues
+                | Mutant::SkipUnseenValues
+                | Mutant::ScanForFewWrites
+                | Mutant::DeclineWhileBehind,
+                ReplicaRequest::Maintenance(message),
+            ) => {
+                if let MaintenanceRequest::Stream(request) = &mut **message {
+                    mutate_stream_request(world, mutant, to, request);
+                }
+            }
             (Mutant::MissFirstTtl, ReplicaRequest::Read(read)) => read.record_if_ttl = None,
             (Mutant::SendRecordsWithoutTtl, ReplicaRequest::Read(read)) => {
                 read.digest_only &= read.record_if_ttl.is_none();
@@ -603,8 +614,50 @@ fn forge_reply(
     }
 }
 
+/// Applies mutants to a request for an incremental stream from node `to`.
+fn mutate_stream_request(world: &World, mutant: Mutant, to: usize, request: &mut StreamRequest) {
+    let (Some(encoded), Some(local)) = (&request.seen, seen_dots(world, to, request)) else {
+        return;
+    };
+    let mut seen = DotSet::decode(encoded).expect("a node has encoded it");
+    match mutant {
+        Mutant::StreamSeenValues => seen = DotSet::new(),
+        Mutant::SkipUnseenValues => {
+            // Claim one more dot of each actor.
+            let mut missing = local;
+            missing.subtract(&seen);
+            for (actor, intervals) in missing.iter() {
+                let counter = intervals.max().expect("the set has no empty entries");
+                seen.insert(Dot { actor, counter });
+            }
+        }
+        Mutant::ScanForFewWrites => request.keys_min = 0,
+        Mutant::DeclineWhileBehind => seen = seen.intersection(&local),
+        _ => {}
+    }
+    request.seen = Some(seen.encode());
+}
+
+/// Returns the workload's keys that belong to the request's vnode.
+pub(crate) fn keys_in_vnode(world: &World, i: usize, request: &StreamRequest) -> Vec<String> {
+    let Some(node) = &world.cluster.hosts[i].node else {
+        return Vec::new();
+    };
+    let mut keys = world.actors.keys_in_bucket(BUCKET);
+    keys.retain(|key| node.inspect().vnode(BUCKET, key) == request.vnode);
+    keys
+}
+
+/// Returns the dots that node `i` has seen in the request's vnode, if that has a workload key.
+pub(crate) fn seen_dots(world: &World, i: usize, request: &StreamRequest) -> Option<DotSet> {
+    let key = keys_in_vnode(world, i, request).pop()?;
+    let node = world.cluster.hosts[i].node.as_ref()?;
+    // No record has this generation, so the result has no residual tombstones.
+    node.inspect().seen_dots(BUCKET, u32::MAX, &key).ok()
+}
+
 /// Returns the record that node `i` currently stores for a key.
-fn stored_record(world: &World, i: usize, key: &[u8]) -> Option<Record> {
+pub(crate) fn stored_record(world: &World, i: usize, key: &[u8]) -> Option<Record> {
     let key = std::str::from_utf8(key).ok()?;
     let stored = world.cluster.hosts[i]
         .node

@@ -115,6 +115,7 @@ fn invariants_hold_with_faults() {
         "SessionReadEscalated",
         "Recovered",
         "PageStreamed",
+        "IncrementalStreamStarted",
         "ValueRestored",
         "ValuePruned",
         "cold rows",
@@ -137,9 +138,7 @@ fn invariants_hold_with_faults() {
         "watch: reconnect",
         "watch: probed",
     ];
-    // In seed 226, an exchange streams its records.
-    let seeds = (0..120).chain([226]);
-    hold(seeds.map(|seed| (seed, Profile::SHORT)), &sometimes);
+    hold((0..120).map(|seed| (seed, Profile::SHORT)), &sometimes);
 }
 
 #[test]

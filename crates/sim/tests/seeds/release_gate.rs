@@ -49,6 +49,10 @@ test_mutants! {
     CountFallbackForPw
     PurgeEarly
     ExchangeNothing
+    StreamSeenValues
+    SkipUnseenValues
+    ScanForFewWrites
+    DeclineWhileBehind
     BootstrapNothing
     WriteNewAlone
     AcceptAnyLayout
@@ -149,8 +153,14 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | ReorderLists
         | ReportKeyspacePurgedEarly
         | StoreIncomingDelta => 4,
-        CountUnrecoveredVotes | RowNotCopied | ShortenLeases | SkipOtherHome | AcceptAnyLayout => 5,
+        CountUnrecoveredVotes
+        | RowNotCopied
+        | ShortenLeases
+        | SkipOtherHome
+        | AcceptAnyLayout
+        | ScanForFewWrites => 5,
         GreedyContext | IgnoresAccepted | IgnoresPromise | NotifyOnlyFirst | OverwriteCorrupt => 6,
+        DeclineWhileBehind => 7,
         ConfirmExpiry | DeleteWholePartition | FoundAgain | UnconfirmedRead => 9,
         SplitBatches => 10,
         KeepDroppedLeaves | LoseOtherLeaves => 11,

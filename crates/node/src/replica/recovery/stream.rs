@@ -11,8 +11,9 @@ use crate::replica::txn::RecordTxn;
 use crate::replica::write::merge::{MergeResult, MergeSource};
 
 impl<W> Replica<W> {
-    /// Merges whole records in ascending key order, and stores the resume position in the same
-    /// commit. Keys that are corrupt locally are left for the exchange that follows the stream.
+    /// Merges whole records in ascending key order. If the stream `is_resumable`, it stores the
+    /// position in the same commit. Keys that are corrupt locally are left for the exchange that
+    /// follows the stream.
     ///
     /// # Errors
     /// Fails if, for example, the disk is full. The preceding records have then been stored.
@@ -20,6 +21,7 @@ impl<W> Replica<W> {
         &mut self,
         id: VnodeId,
         records: &[KeyRecord],
+        is_resumable: bool,
     ) -> Result<(), Rejection> {
         self.vnode(id)?;
         let absent = self.count_leading_absent(id, records);
@@ -43,7 +45,9 @@ impl<W> Replica<W> {
             Ok(())
         });
         if let Some(last) = records[..merged].last() {
-            meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), txn.batch());
+            if is_resumable {
+                meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), txn.batch());
+            }
             let backlog_before = self.disk.backlog_bytes();
             txn.commit(&mut self.txn_context(), DurabilityLevel::Written);
             self.disk

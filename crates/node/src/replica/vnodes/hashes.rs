@@ -145,6 +145,11 @@ impl Vnodes {
         self.by_id.get(&id)?.hashes.current()
     }
 
+    /// The number of keys in a vnode, or 0 until its Merkle tree is loaded.
+    pub(crate) fn key_count(&self, id: VnodeId) -> u64 {
+        self.hashes(id).map_or(0, |hashes| hashes.tree.count())
+    }
+
     /// Updates a vnode's tree hashes for a change to one of its leaves.
     fn apply_leaf_change(
         &mut self,

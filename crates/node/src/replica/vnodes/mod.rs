@@ -134,6 +134,12 @@ impl Vnodes {
         self.by_id.get(&id).and_then(Vnode::dots)
     }
 
+    /// Returns a copy of a vnode's seen dots, if they are loaded and have at most `intervals_max`
+    /// intervals.
+    pub(crate) fn seen_dots_within(&self, id: VnodeId, intervals_max: usize) -> Option<DotSet> {
+        self.dots(id)?.copy_of_seen_within(intervals_max)
+    }
+
     /// The mutable version of [`Vnodes::dots`].
     pub(super) fn dots_mut(&mut self, id: VnodeId) -> Option<&mut VnodeDots> {
         self.by_id.get_mut(&id).and_then(Vnode::dots_mut)

@@ -29,6 +29,14 @@ pub(crate) fn no_maintenance() -> Limits {
     }
 }
 
+/// Like [`no_maintenance`], but exchanges transfer missed keys themselves, however many there are.
+pub(crate) fn without_catch_up_streams() -> Limits {
+    Limits {
+        stream_missed_keys_min: usize::MAX,
+        ..no_maintenance()
+    }
+}
+
 /// Like [`no_maintenance`], but tombstones are garbage-collected soon.
 pub(crate) fn with_gc() -> Limits {
     Limits {

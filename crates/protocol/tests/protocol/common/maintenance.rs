@@ -33,7 +33,7 @@ fn some_tombstones() -> KeyTombstones {
 }
 
 /// One request of each kind, with a name.
-pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 15] {
+pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 16] {
     let vnode_tombstones = || VnodeTombstones {
         vnode: VNODE,
         keys: vec![some_tombstones()],
@@ -169,6 +169,16 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 15] {
                 vnode: VNODE,
                 from: Bytes::from_static(b"from"),
                 keys_min: 9,
+                seen: None,
+            }),
+        ),
+        (
+            "maintenance-stream-incremental",
+            MaintenanceRequest::Stream(StreamRequest {
+                vnode: VNODE,
+                from: Bytes::new(),
+                keys_min: 9,
+                seen: Some(Bytes::from_static(&[1, 9])),
             }),
         ),
     ]

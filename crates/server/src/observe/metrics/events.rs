@@ -136,6 +136,8 @@ by_variant! {
         "Out-of-sync keys found by anti-entropy";
     PageStreamed => "stream_pages",
         "Record batches received through partition streaming";
+    IncrementalStreamStarted => "incremental_streams",
+        "Streams of missed writes started by this node";
     LossDetected => "data_loss_detected",
         "Data loss events detected on this node";
     Recovered => "partitions_recovered",

@@ -184,6 +184,26 @@ impl VnodeDots {
         self.seen().intersect_with(&all)
     }
 
+    /// Like [`VnodeDots::copy_of_seen`], but returns `None` as soon as the copy would exceed
+    /// `intervals_max` intervals.
+    pub(crate) fn copy_of_seen_within(&self, intervals_max: usize) -> Option<DotSet> {
+        let seen = self.seen();
+        let only_adopted = self.adopted.actors();
+        let only_adopted =
+            only_adopted.filter(|actor| self.clock.next_interval(*actor, 1).is_none());
+        let mut copy = DotSet::new();
+        let mut remaining = intervals_max;
+        for actor in self.clock.actors().chain(only_adopted) {
+            let mut from = Some(1);
+            while let Some((first, last)) = from.and_then(|from| seen.next_interval(actor, from)) {
+                remaining = remaining.checked_sub(1)?;
+                copy.insert_interval(actor, first, last);
+                from = last.checked_add(1);
+            }
+        }
+        Some(copy)
+    }
+
     /// Whether the vnode has neither seen nor adopted any dot.
     pub(crate) fn is_empty(&self) -> bool {
         self.clock
@@ -233,6 +253,8 @@ mod tests {
                 let loaded = VnodeDots::load(&storage, id).expect("readable");
                 assert_eq!(loaded.clock().to_set(), dots.clock().to_set());
                 assert_eq!(loaded.copy_of_seen(), dots.copy_of_seen());
+                assert_eq!(dots.copy_of_seen_within(900), Some(dots.copy_of_seen()));
+                assert_eq!(dots.copy_of_seen_within(800), None);
                 if restarts {
                     dots = loaded;
                 }
