@@ -144,45 +144,48 @@ test_mutants! {
 fn known_seed(mutant: Mutant) -> Option<u64> {
     use Mutant::*;
     Some(match mutant {
-        ServeOldReads => 3,
-        CatchUpWithoutChunks
+        ConfirmExpiry | ExchangeNothing | TrimHints | TrimsEarly => 3,
+        AcceptAnyLayout
+        | AllowImpossibleQuorum
+        | BootstrapNothing
+        | CatchUpWithoutChunks
         | DescribeInitialSet
         | IgnoreDependencies
         | KeepPurgedRecords
-        | NoCatchUp
         | ReorderLists
         | ReportKeyspacePurgedEarly
-        | StoreIncomingDelta => 4,
+        | ReuseAlteredSet
+        | StoreIncomingDelta
+        | TakeOldWrites => 4,
         CountUnrecoveredVotes
-        | RowNotCopied
-        | ShortenLeases
+        | ForgetSessions
+        | NotifyOnlyFirst
+        | ScanForFewWrites
         | SkipOtherHome
-        | AcceptAnyLayout
-        | ScanForFewWrites => 5,
-        GreedyContext | IgnoresAccepted | IgnoresPromise | NotifyOnlyFirst | OverwriteCorrupt => 6,
+        | TrustOwnClock => 5,
+        GreedyContext | IgnoresAccepted | KeepDroppedLeaves | NoCatchUp | OverwriteCorrupt => 6,
         DeclineWhileBehind => 7,
-        ConfirmExpiry | DeleteWholePartition | FoundAgain | UnconfirmedRead => 9,
+        DeleteWholePartition | FoundAgain | IgnoreOwnership | ShortenLeases | WriteNewAlone => 9,
         SplitBatches => 10,
-        KeepDroppedLeaves | LoseOtherLeaves => 11,
-        IgnoreBucketDrops => 12,
-        AllowImpossibleQuorum | CacheRejectedMerge => 13,
-        BootstrapNothing => 15,
-        TakeOldWrites => 17,
+        CacheRejectedMerge | LoseOtherLeaves | ReadOne | ServeOldReads => 11,
+        UnconfirmedRead => 15,
         HideSlowness => 20,
-        PurgeEarly | ServeWhileSlow => 24,
+        PurgeEarly => 22,
+        ServeWhileSlow => 24,
         HideRemovals => 27,
         HideResponseTimes => 28,
-        ListOne => 32,
         CountInitialReplicas => 36,
         SkipHintFlush => 40,
+        ListOne => 41,
+        IgnoresPromise => 42,
         HideOwnerSkew => 52,
         IgnoreDuelBackoff => 57,
         // Seed 32 fails without the mutant, because it corrupts the only replica of a key.
         WatchWithoutSession => 64,
         OverrideExplicitBucket => 68,
-        TrimHints => 89,
-        AdoptWithoutTombstones => 145,
-        IgnoreChecksum => 169,
+        IgnoreChecksum => 166,
+        ServeTheDropped => 168,
+        AdoptWithoutTombstones => 235,
         _ => return None,
     })
 }
