@@ -90,13 +90,8 @@ const CACHE_SHARD_BYTES_MIN: usize = 64 << 20;
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 
-/// The highest rate at which the flushes and compactions of a process write. The rate limiter falls
-/// to a twentieth of it on a quiet node and rises slowly, so a lower maximum would stall a rebuild.
-const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 4 << 30;
-
-/// The databases of a process usually share a disk, so they divide that rate, into at most this
-/// many shares.
-const RATE_SHARES_MAX: usize = 4;
+/// The highest rate at which flushes and compactions write.
+const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
 
 /// The level-0 file count at which RocksDB starts to throttle writes. Writes stop completely at 36
 /// files, and RocksDB's default threshold of 20 leaves too few throttling steps before that.
@@ -202,8 +197,7 @@ pub(crate) fn database_options(
     db.set_wal_bytes_per_sync(1 << 20);
     // The rate limiter spreads flushes and compactions over time. It tunes itself between a
     // twentieth of the maximum and the maximum. Its period of 10 ms keeps each burst short.
-    let shares = options.databases_in_process.clamp(1, RATE_SHARES_MAX) as i64;
-    db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX / shares, 10_000, 10);
+    db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, 10_000, 10);
     // Without this option, dropping an iterator may free a memtable or delete files on the event
     // loop.
     db.set_avoid_unnecessary_blocking_io(true);
