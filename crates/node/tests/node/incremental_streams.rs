@@ -125,7 +125,7 @@ fn a_record_is_streamed_if_any_of_its_values_is_new() {
     assert_eq!(filled.c.live(2, &key).len(), 2);
 }
 
-/// Version 0.2 skips the dots in a request.
+/// Version 0.2 ignores the dots in a request.
 #[test]
 fn a_sender_that_ignores_the_dots_declines_and_the_exchange_continues() {
     let mut filled = missing_every(5);
@@ -214,8 +214,9 @@ fn a_replica_with_a_full_disk_neither_streams_nor_stops_its_peer() {
     assert_eq!(filled.c.total(STARTED), 0);
 }
 
+/// Each vnode of node 0 lacks about one page, and all of them are ready to request it.
 #[test]
-fn a_stream_between_regions_keeps_to_the_anti_entropy_rate() {
+fn streams_between_regions_keep_to_the_anti_entropy_rate_from_their_first_page() {
     let limits = Limits {
         anti_entropy_bytes_per_second: 500_000,
         ..no_maintenance()
@@ -229,30 +230,35 @@ fn a_stream_between_regions_keeps_to_the_anti_entropy_rate() {
     }
     (3..6).for_each(|peer| c.start_exchanges(0, peer));
     let began = c.now;
-    while keys.iter().any(|key| c.has_no_record(0, key)) {
+    let mut stored = 0;
+    while stored < keys.len() {
         c.run_for(SECOND / 10);
+        stored = keys.iter().filter(|key| !c.has_no_record(0, key)).count();
+        // 500 values per second, and a burst of two pages.
+        let elapsed_ms = c.now.since(began).as_millis() as usize;
+        assert!(
+            stored <= elapsed_ms / 2 + 512,
+            "{stored} in {elapsed_ms} ms"
+        );
     }
     assert!(c.event_count(0, "PageStreamed") > 0);
-    // 2 MB of values.
-    let took = c.now.since(began);
-    assert!(took >= 3 * SECOND, "{took:?}");
 }
 
 /// Returns the bytes that node 0 reads while node 2 catches up on 100 small keys, which are stored
-/// behind `large` values of 1 MiB.
-fn bytes_read_beside_large_values(large: usize) -> u64 {
+/// behind `large` values of `value_bytes` each.
+fn bytes_read_beside_large_values(large: usize, value_bytes: usize) -> u64 {
     let limits = Limits {
         record_cache_bytes: 0,
         ..no_maintenance()
     };
-    let mut filled = PopulatedCluster::new(200, limits);
+    let mut filled = PopulatedCluster::new(1_000, limits);
     filled.keys.sort();
-    let value = "v".repeat(1 << 20);
+    let value = "v".repeat(value_bytes);
     for (counter, key) in (10_000..).zip(&filled.keys[..large]) {
         let record = record_with(&[(foreign_dot(counter), &value)], &[]);
         filled.c.store_record_on(0..3, key, &record);
     }
-    (100..200).for_each(|i| filled.put(i, &[0, 1]));
+    (900..1_000).for_each(|i| filled.put(i, &[0, 1]));
     let before = filled.c.disks[0].read_bytes();
     filled.c.start_exchanges(2, 0);
     filled.c.run_for(10 * SECOND);
@@ -263,9 +269,11 @@ fn bytes_read_beside_large_values(large: usize) -> u64 {
 
 #[test]
 fn a_stream_ends_instead_of_skipping_many_large_values() {
-    let few = bytes_read_beside_large_values(12);
-    let many = bytes_read_beside_large_values(48);
-    assert!(many < few + (1 << 20), "{few} and {many} bytes");
+    for (count, value_bytes) in [(12, 1 << 20), (200, 16 << 10)] {
+        let few = bytes_read_beside_large_values(count, value_bytes);
+        let many = bytes_read_beside_large_values(4 * count, value_bytes);
+        assert!(many < few + (1 << 20), "{few} and {many} bytes");
+    }
 }
 
 #[test]
