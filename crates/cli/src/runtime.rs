@@ -8,8 +8,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// The maximum number of worker threads. A command has one connection per node, and more threads
-/// would mostly wait for the locks of these connections.
+/// The maximum number of worker threads. It leaves the other cores of a large machine to its nodes.
 const WORKERS_MAX: usize = 4;
 
 /// Runs a command's future to completion on a single thread. The work is socket I/O, so waking a

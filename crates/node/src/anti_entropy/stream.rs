@@ -8,10 +8,10 @@
 //!
 //! - A *full* stream has all records. The peer agrees if it has more than twice as many keys.
 //! - An *incremental* stream has only records with values that the vnode has not seen. A complete
-//!   vnode requests it by sending its seen dots. The peer agrees if many of its own are missing.
+//!   vnode requests it by sending its seen dots. The peer agrees if these lack many of its dots.
 //!
-//! If the peer gets dots and also has twice as many keys, it still skips records. The receiver
-//! treats such a stream as a full one: it reports the progress, and stores its position.
+//! If a request with dots also qualifies for a full stream, the sender still skips seen records,
+//! but the receiver reports the progress and stores its position.
 //!
 //! *Invariant:* a stream only merges whole records. It does not copy the sender's vector clock, and
 //! does not count as an exchange (rules R2 and R4). It may therefore miss keys that are written
@@ -116,7 +116,7 @@ impl Exchange {
         is_worth_scanning(cx, positions.len() as u64, keys_in_span as u64)
     }
 
-    /// Returns the encoded dots with which to request an incremental stream, if it may.
+    /// Returns the encoded seen dots, or `None` if this exchange must not send them.
     fn dots_for_stream(&self, cx: &NodeContext) -> Option<Bytes> {
         // An incomplete vnode may have lost values whose dots it has seen. A peer may reject a
         // request with dots, which would fail an on-demand repair.
@@ -168,7 +168,7 @@ impl AntiEntropy {
             // because two vnodes that both await a stream would then wait for each other.
             MaintenanceRequest::Root(RootRequest {
                 vnode, seen: true, ..
-            }) => (*vnode, self.is_streaming_fully(*vnode)),
+            }) => (*vnode, self.is_receiving_full_stream(*vnode)),
             _ => return false,
         };
         // A bootstrapping vnode never rejects, because an operator may pause its bootstrap, and the
@@ -179,7 +179,7 @@ impl AntiEntropy {
 
     /// Whether a local vnode is receiving a full stream, or is about to request one.
     pub(super) fn awaits_full_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
-        cx.replica.vnodes.needs_stream(vnode) || self.is_streaming_fully(vnode)
+        cx.replica.vnodes.needs_stream(vnode) || self.is_receiving_full_stream(vnode)
     }
 
     /// Returns the stream to this vnode, if a peer has agreed to one.
@@ -188,12 +188,12 @@ impl AntiEntropy {
         stream.has_begun().then_some(stream)
     }
 
-    fn is_streaming_fully(&self, vnode: VnodeId) -> bool {
+    fn is_receiving_full_stream(&self, vnode: VnodeId) -> bool {
         self.incoming_stream(vnode)
             .is_some_and(|stream| !stream.is_incremental)
     }
 
-    pub(super) fn is_streaming_incrementally(&self, vnode: VnodeId) -> bool {
+    pub(super) fn is_receiving_incremental_stream(&self, vnode: VnodeId) -> bool {
         self.incoming_stream(vnode)
             .is_some_and(|stream| stream.is_incremental)
     }
@@ -244,7 +244,8 @@ impl AntiEntropy {
             return self.store_exchange(exchange);
         }
         if !stream.has_begun() {
-            // Copy the dots only now. The peer would count the writes during a wait as missed.
+            // Copy the dots after the wait for budget. Otherwise the peer would count the writes
+            // that arrived meanwhile as missed.
             stream.seen = exchange.dots_for_stream(cx);
         }
         let request = MaintenanceRequest::Stream(StreamRequest {
@@ -253,8 +254,8 @@ impl AntiEntropy {
             keys_min: stream.keys_min,
             seen: stream.seen.clone(),
         });
-        // Reserve budget for the page, unless the peer may well decline. Each exchange of a
-        // recovering vnode asks for a full stream.
+        // Reserve budget only if a page is likely. A recovering vnode requests a full stream in
+        // every exchange, and is usually declined.
         let expects_page = stream.has_begun() || stream.seen.is_some();
         exchange.stream = Some(stream);
         exchange.step = ExchangePhase::Page;

@@ -67,8 +67,9 @@ impl AntiEntropy {
             return false;
         }
         let keys = cx.replica.vnodes.key_count(vnode);
-        // Check the stream first, because it leaves too many holes in the dot clock to copy it.
-        self.is_streaming_incrementally(vnode)
+        // Check for a running stream first. It fragments the dot clock, so `seen_dots_if_small` may
+        // return `None`.
+        self.is_receiving_incremental_stream(vnode)
             || seen_dots_if_small(cx, vnode)
                 .is_some_and(|local| is_worth_scanning(cx, count_missing(remote, &local), keys))
     }
