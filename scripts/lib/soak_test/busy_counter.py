@@ -35,14 +35,14 @@ def import_client(root):
     subprocess.run(["bash", "-euo", "pipefail", "-c", script, prefix], cwd=root, check=True)
     [packages] = prefix.glob("lib/python*/site-packages")
     sys.path[:0] = [str(packages), str(root / "crates/client-python/src")]
-    # The soak test chooses the order in which a client tries the nodes.
+    # The soak test chooses the order in which a client tries the machines.
     importlib.import_module("quorate_client._nodes").shuffled = list
     return importlib.import_module("quorate_client")
 
 
 class BusyCounter:
     def __init__(self, library, workload):
-        self.library, self.workload, self.nodes = library, workload, workload.nodes
+        self.library, self.workload, self.machines = library, workload, workload.machines
         self.key = CounterKey("busy-counter", "views")
         self.acknowledged = collections.Counter()  # By region.
         self.threads, self.lock, self.stopping = [], threading.Lock(), threading.Event()
@@ -50,7 +50,7 @@ class BusyCounter:
     def start(self):
         """Starts one client per region. The workload verifies the final value with its own keys."""
         self.workload.keys.append(self.key)
-        self.acknowledged.update({node.region: 0 for node in self.nodes})
+        self.acknowledged.update({machine.region: 0 for machine in self.machines})
         for region in self.acknowledged:
             self.threads.append(threading.Thread(target=self.client, args=[region], daemon=True))
             self.threads[-1].start()
@@ -62,8 +62,9 @@ class BusyCounter:
 
     def client(self, region):
         rng = random.Random(f"{self.workload.seed} {region}")
-        urls = [f"http://127.0.0.1:{node.port}" for node in self.nodes if node.region == region]
-        # The client stays with a node until it fails, and the last ones are those that restart.
+        ports = [machine.port for machine in self.machines if machine.region == region]
+        urls = [f"http://127.0.0.1:{port}" for port in ports]
+        # The client stays with a machine until it fails, and the last ones are those that restart.
         urls.reverse()
         interval, due = len(self.acknowledged) / self.workload.rate, time.monotonic()
         try:
@@ -115,16 +116,16 @@ class BusyCounter:
         """Returns the item count of the largest replica, and its limit."""
         # Up to twice the chunks of unexpired ids, because pruning lags behind.
         chunks = self.workload.rate * ID_RETENTION_SECONDS / IDS_PER_CHUNK
-        limit = round(2 * (chunks + len(self.nodes))) + ITEMS_PER_FAULT_MAX * faults
-        size = max(self.item_count(node) for node in self.nodes)
+        limit = round(2 * (chunks + len(self.machines))) + ITEMS_PER_FAULT_MAX * faults
+        size = max(self.item_count(machine) for machine in self.machines)
         require(size <= limit, f"{self.key} is too large: {size} items, limit {limit}")
         return size, limit
 
-    def item_count(self, node):
+    def item_count(self, machine):
         path = f"/v1/buckets/{self.key.bucket}/crdt/{self.key.name}?r=one&explain=true"
-        replicas = json.loads(node.get(path))["explain"]["replicas"]
+        replicas = json.loads(machine.get(path))["explain"]["replicas"]
         records = [step for r in replicas for step in r["steps"] if step["kind"] == "record"]
-        require(records, f"the trace of {self.key} on {node.name} has no record")
+        require(records, f"the trace of {self.key} on {machine.name} has no record")
         # A trace lists at most 256 dots, but a tombstone interval precedes almost every item.
         return max(max(len(step["dots"]), step["tombstone_intervals"]) for step in records)
 
@@ -143,13 +144,13 @@ class BusyCounter:
     def measure_costs(self):
         def snapshot():
             totals = collections.Counter(increments=self.acknowledged.total())
-            for node in self.nodes:
-                totals.update(retry(node.metrics))
+            for machine in self.machines:
+                totals.update(retry(machine.metrics))
             return totals
 
         before = snapshot()
         increments = self.workload.rate * COST_WINDOW_SECONDS
         self.require_writable(increments / len(self.acknowledged))
         used = snapshot() - before
-        replica_writes = used["increments"] * len(self.nodes)  # Every node is a replica.
+        replica_writes = used["increments"] * len(self.machines)  # Each has one replica.
         return {name: round(used[name] / replica_writes) for name in COSTS_MAX}

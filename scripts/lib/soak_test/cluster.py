@@ -1,15 +1,19 @@
-"""Node processes on loopback, and the operator's procedures."""
+"""Machines as processes on loopback, and the operator's procedures."""
 
 import os
 import re
 import subprocess
 import time
+import tomllib
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 
+from .degrade import Control, build_library
+
 # Bounds every wait. It is generous, because the machine may be heavily loaded.
 WAIT_SECONDS_MAX = 300
-REDIS_PORT_OFFSET = 20
+NODES_PER_MACHINE = 2
+REDIS_PORT_OFFSET = 50
 ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
 
 
@@ -41,41 +45,11 @@ def retry(action, *arguments):
         pause = min(2 * pause, 3)
 
 
-class Node:
-    def __init__(self, cluster, number, region):
-        self.name, self.region = f"node-{number}", region
-        self.port = cluster.base_port + number
-        self.redis_port = self.port + REDIS_PORT_OFFSET
-        self.directory = cluster.directory / self.name
-        self.config = self.directory.with_suffix(".toml")
-        self.log = cluster.logs / f"{self.name}.log"
-        self.binary = cluster.binary
-        self.process = None
-        self.configure(redis_listen=f"127.0.0.1:{self.redis_port}")
+class Endpoint:
+    """The HTTP address of a node or a machine."""
 
-    def configure(self, **settings):
-        with self.config.open("a") as file:
-            file.writelines(f'{key} = "{value}"\n' for key, value in settings.items())
-
-    def start(self):
-        with self.log.open("a") as file:
-            command = [self.binary, "server", "--config", self.config]
-            self.process = subprocess.Popen(command, stdout=file, stderr=file, env=ENVIRONMENT)
-
-    def require_running(self):
-        code = self.process.poll()
-        require(code is None, f"{self.name} exited with {code}; see {self.log}")
-
-    def stop(self):
-        self.require_running()
-        self.process.terminate()
-        code = self.process.wait(WAIT_SECONDS_MAX)
-        require(code == 0, f"{self.name} exited with {code} after SIGTERM")
-
-    def kill(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
+    def __init__(self, name, address):
+        self.name, self.port = name, int(address.rpartition(":")[2])
 
     def get(self, path):
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=3)) as connection:
@@ -92,6 +66,60 @@ class Node:
             sums[name] = sums.get(name, 0) + float(value)
         return sums
 
+
+class Node(Endpoint):
+    def __init__(self, cluster, name, settings):
+        super().__init__(name, settings["http_listen"])
+        self.directory = cluster.directory / name
+
+
+class Machine(Endpoint):
+    """One process with several nodes. Clients use only the machine's addresses."""
+
+    def __init__(self, cluster, name, region):
+        self.config = cluster.directory / f"{name}.toml"
+        settings = tomllib.loads(self.config.read_text())
+        super().__init__(name, settings["machine_http_listen"])
+        self.region = region
+        self.redis_port = self.port + REDIS_PORT_OFFSET
+        self.nodes = [Node(cluster, *table) for table in settings["nodes"].items()]
+        self.log = cluster.logs / f"{name}.log"
+        self.binary = cluster.binary
+        self.process = None
+        control_file = cluster.directory / f"{name}.faults"
+        self.control = Control.create(control_file)
+        self.environment = ENVIRONMENT | {
+            "LD_PRELOAD": str(cluster.fault_library),
+            "FAULT_CONTROL": str(control_file),
+        }
+        self.configure(machine_redis_listen=f"127.0.0.1:{self.redis_port}")
+
+    def configure(self, node=None, **settings):
+        """Adds settings for one node, or for all of them."""
+        heading = f"[nodes.{node.name}]\n" if node else ""
+        lines = "".join(f'{key} = "{value}"\n' for key, value in settings.items())
+        self.config.write_text(self.config.read_text().replace(heading, heading + lines, 1))
+
+    def start(self):
+        with self.log.open("a") as file:
+            command = [self.binary, "server", "--config", self.config]
+            self.process = subprocess.Popen(command, stdout=file, stderr=file, env=self.environment)
+
+    def require_running(self):
+        code = self.process.poll()
+        require(code is None, f"{self.name} exited with {code}; see {self.log}")
+
+    def stop(self):
+        self.require_running()
+        self.process.terminate()
+        code = self.process.wait(WAIT_SECONDS_MAX)
+        require(code == 0, f"{self.name} exited with {code} after SIGTERM")
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
     def require_no_hints(self):
         require(not self.metrics().get("hints_pending"), f"{self.name} has pending hints")
 
@@ -99,8 +127,9 @@ class Node:
 class Cluster:
     def __init__(self, binary, directory, logs, base_port):
         self.binary, self.directory, self.logs, self.base_port = binary, directory, logs, base_port
-        self.nodes = []
+        self.machines = []
         logs.mkdir(parents=True)
+        self.fault_library = build_library(logs)
 
     def run(self, words, *arguments):
         """Runs a `quorate` command, logs it, and returns its output."""
@@ -119,23 +148,28 @@ class Cluster:
         return result.stdout + result.stderr
 
     def create(self, region, *options):
-        init = f"init --nodes 1 --regions {region} --base-port {self.base_port}"
+        """Starts the first machine."""
+        shape = f"--nodes {NODES_PER_MACHINE} --nodes-per-machine {NODES_PER_MACHINE}"
+        init = f"init {shape} --regions {region} --base-port {self.base_port}"
         self.run(init, self.directory, *options)
-        node = Node(self, 1, region)
-        node.configure(memory_bytes="512 MiB")  # The documented minimum.
-        self.nodes.append(node)
-        node.start()
-        retry(node.get, "/readyz")
-        return node
+        machine = self.add_machine(region)
+        machine.configure(memory_bytes="512 MiB")  # The documented minimum.
+        machine.start()
+        retry(machine.get, "/readyz?all")
+        return machine
 
     def stage_join(self, region):
-        """Starts a new node, which inherits the shared settings of the existing ones."""
-        self.run("enroll --region", region, self.directory)
-        node = Node(self, len(self.nodes) + 1, region)
-        self.nodes.append(node)
-        node.start()
-        retry(node.get, "/healthz")
-        retry(self.run, "cluster join", node.directory / "node.json")
+        """Starts a new machine, which inherits the shared settings of the existing ones."""
+        self.run(f"enroll --nodes {NODES_PER_MACHINE} --region", region, self.directory)
+        machine = self.add_machine(region)
+        machine.start()
+        for node in machine.nodes:
+            retry(node.get, "/healthz")
+        retry(self.run, "cluster join", machine.config.with_suffix(".json"))
+
+    def add_machine(self, region):
+        self.machines.append(Machine(self, f"machine-{len(self.machines) + 1}", region))
+        return self.machines[-1]
 
     def apply(self):
         def plan():
@@ -148,11 +182,11 @@ class Cluster:
         retry(self.run, "cluster progress --follow")
 
     def wait_until_healthy(self):
-        for node in self.nodes:
-            node.require_running()
-            retry(node.get, "/readyz")
+        for machine in self.machines:
+            machine.require_running()
+            retry(machine.get, "/readyz?all")
         retry(self.run, "status --check")
 
     def kill(self):
-        for node in self.nodes:
-            node.kill()
+        for machine in self.machines:
+            machine.kill()

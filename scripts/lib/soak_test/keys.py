@@ -13,7 +13,7 @@ from .oracle import ACKNOWLEDGED, REJECTED, UNKNOWN, Counter, Items, Register
 
 BUCKETS = {
     "multi-value": "--kind multi-value",
-    # Later altered to two replicas, so that the third node of a region stores hints.
+    # Later altered to two replicas, so that the third machine of a region stores hints.
     "hinted": "--kind multi-value --keyspace hinted",
     "lww": "--kind lww",
     "counter": "--kind counter",
@@ -30,11 +30,11 @@ TIMEOUT_SECONDS = 8
 
 
 class Connection:
-    """One thread's connections to one node. Never retries, which would hide unknown outcomes."""
+    """One thread's connections to one machine. Never retries, which would hide unknown outcomes."""
 
-    def __init__(self, node):
-        self.node, self.redis = node, None
-        self.http = HTTPConnection("127.0.0.1", node.port, timeout=TIMEOUT_SECONDS)
+    def __init__(self, machine):
+        self.machine, self.redis = machine, None
+        self.http = HTTPConnection("127.0.0.1", machine.port, timeout=TIMEOUT_SECONDS)
 
     def request(self, method, path, body=None):
         try:
@@ -62,7 +62,7 @@ class Connection:
 
     def command(self, *argv, removes=False):
         try:
-            self.redis = self.redis or resp.Client(self.node.redis_port)
+            self.redis = self.redis or resp.Client(self.machine.redis_port)
             self.redis.socket.settimeout(TIMEOUT_SECONDS)
             [reply] = self.redis.exchange([resp.encode(*argv)])
         except OSError:

@@ -16,15 +16,15 @@ CLIENTS = 8
 ALL_REPLICAS = "?r=all&sloppy=false"
 # How long all primaries together may miss a write, which a fallback may still hold as a hint.
 HANDOFF_SECONDS_MAX = 180
-# How long clients avoid a node after a failed read, like a load balancer.
+# How long clients avoid a machine after a failed read, like a load balancer.
 AVOID_SECONDS = 5
 # One in this many keys is written only at the start, and must survive every fault.
 COLD_KEY_INTERVAL = 11
 
 
 class Workload:
-    def __init__(self, nodes, rate, seed):
-        self.nodes, self.rate, self.seed = nodes, rate, seed
+    def __init__(self, machines, rate, seed):
+        self.machines, self.rate, self.seed = machines, rate, seed
         self.keys = data_set()
         self.cold = set(self.keys[::COLD_KEY_INTERVAL])
         self.counts = {bucket: collections.Counter() for bucket in BUCKETS}
@@ -33,7 +33,7 @@ class Workload:
 
     def start(self):
         rng = random.Random(self.seed)
-        with closing(Connection(self.nodes[0])) as connection:
+        with closing(Connection(self.machines[0])) as connection:
             for key in self.keys:
                 retry(self.visit, key, connection, rng)
         keys = rng.sample(self.keys, len(self.keys))
@@ -65,15 +65,15 @@ class Workload:
             due = max(due + rng.uniform(0, 2 * CLIENTS / self.rate), time.monotonic() + 0.001)
             if self.stopping.wait(due - time.monotonic()):
                 return
-            usable = [node for node in self.nodes if self.avoided_until.get(node, 0) < due]
-            node = rng.choice(usable or self.nodes)
-            if node not in connections:
-                connections[node] = Connection(node)
+            usable = [one for one in self.machines if self.avoided_until.get(one, 0) < due]
+            machine = rng.choice(usable or self.machines)
+            if machine not in connections:
+                connections[machine] = Connection(machine)
             try:
-                self.visit(key, connections[node], rng)
+                self.visit(key, connections[machine], rng)
             except TRANSIENT:
                 self.count(key, "failed reads")
-                self.avoided_until[node] = time.monotonic() + AVOID_SECONDS
+                self.avoided_until[machine] = time.monotonic() + AVOID_SECONDS
             except Exception:
                 self.violations.append(f"{key}: {traceback.format_exc()}")
                 return
@@ -99,25 +99,25 @@ class Workload:
             key.mismatch_since = key.mismatch_since or time.monotonic()
             if time.monotonic() - key.mismatch_since < HANDOFF_SECONDS_MAX:
                 return
-        self.violations.append(f"{key} through {connection.node.name}: {mismatch}")
+        self.violations.append(f"{key} through {connection.machine.name}: {mismatch}")
 
     def require_progress(self):
         for bucket, counts in self.counts.items():
             failed = counts.total() - counts[ACKNOWLEDGED]
             require(counts[ACKNOWLEDGED] > failed, f"most requests to {bucket} failed: {counts}")
 
-    def verify(self, node):
+    def verify(self, machine):
         """Checks all keys at rest. With r=one, no other replica makes up for a missing write."""
-        with closing(Connection(node)) as connection:
+        with closing(Connection(machine)) as connection:
             for key in self.keys:
                 query = "" if key.bucket == "linearizable" else "?r=one"
                 *_, mismatch = key.read(connection, query)
-                require(not mismatch, f"{key} through {node.name}: {mismatch}")
+                require(not mismatch, f"{key} through {machine.name}: {mismatch}")
 
-    def verify_oracle(self, node):
+    def verify_oracle(self, machine):
         """Deletes the data without telling the models. Returns how many losses they detect."""
         detected = collections.Counter()
-        with closing(Connection(node)) as connection:
+        with closing(Connection(machine)) as connection:
             for key in self.keys:
                 connection.write(key, "delete")
                 *_, mismatch = retry(key.read, connection)
