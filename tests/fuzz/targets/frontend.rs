@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock};
 use arbitrary::{Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
 use quorate_client::Client;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, serve_redis};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, SharedRedisState};
 use quorate_protocol::{Header, Request, Response};
 use quorate_redis::Command;
 use quorate_testing::Cluster;
@@ -58,10 +58,9 @@ static FRONTEND: LazyLock<(Runtime, SocketAddr)> = LazyLock::new(|| {
         let limits = Limits::default();
         let rules = AccessRules::default();
         let stats = Arc::default();
+        let frontend = RedisFrontend::new(nodes, limits, rules, stats, SharedRedisState::default());
         let never = std::future::pending();
-        tokio::spawn(serve_redis(
-            listener, None, nodes, limits, rules, stats, never,
-        ));
+        tokio::spawn(async move { frontend.serve(listener.into(), None, never).await });
         address
     });
     (runtime, address)
