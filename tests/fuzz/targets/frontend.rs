@@ -11,12 +11,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use arbitrary::{Result, Unstructured};
-use libfuzzer_sys::fuzz_target;
+use bytes::Bytes;
+use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use quorate_client::Client;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, SharedRedisState};
 use quorate_protocol::{Header, Request, Response};
-use quorate_redis::Command;
+use quorate_redis::{Command, ExecutionMode};
 use quorate_testing::Cluster;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
@@ -24,11 +27,15 @@ use tokio::runtime::{Builder, Runtime};
 const KEYS: &str = "a a b c";
 const ARGS: &str = "a b c 0 1 -1 2 3 60 * [a-c]? NX XX GT GET EX PX KEEPTTL MATCH COUNT TYPE hash \
     SETNAME INFO LOAD EXISTS FLUSH 9007199254740992 9223372036854775807 -9223372036854775808";
+/// Each script receives a command in `ARGV`. The first two replace its key with the declared one.
 const SCRIPTS: [&str; 3] = [
-    "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))",
-    "for i = 1, 3 do redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) end error('x')",
+    "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 3))",
+    "for i = 1, 3 do redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 3)) end error('x')",
     "redis.setresp(3) return {redis.pcall(ARGV[1], unpack(ARGV, 2))}",
 ];
+
+/// The size of the random tail that the mutator writes. It encodes about ten commands.
+const TAIL_BYTES: usize = 96;
 
 struct MockBackend {
     client: Client,
@@ -72,30 +79,69 @@ fn one_of<'a>(list: &'static str, input: &mut Unstructured<'a>) -> Result<&'a [u
             .choose_iter(list.split(' ').collect::<Vec<_>>())?
             .as_bytes());
     }
-    let len = input.arbitrary::<u8>()?;
-    input.bytes(len.into())
+    // Long arguments are rare, because they leave little input for further commands.
+    let len_max = *input.choose(&[2, 4, 16, 255])?;
+    let len = input.int_in_range(0..=len_max)?;
+    input.bytes(len)
+}
+
+/// Chooses any command except `QUIT`. Favours those that the frontend executes itself, such as
+/// `MULTI` and `SUBSCRIBE`, because the `commands` target covers the others.
+fn choose_command(input: &mut Unstructured<'_>) -> Result<&'static Command> {
+    let is_frontend_only: bool = input.arbitrary()?;
+    let commands: Vec<_> = Command::all()
+        .filter(|command| command.name != "quit")
+        .filter(|command| !is_frontend_only || matches!(command.run, ExecutionMode::Frontend(_)))
+        .collect();
+    input.choose_iter(commands)
+}
+
+/// Chooses the number of arguments after the name. It is usually valid, because a sequence such as
+/// `WATCH`, `MULTI`, `EXEC` has no effect unless all of its commands are accepted.
+fn argument_count(command: &Command, input: &mut Unstructured<'_>) -> Result<u8> {
+    if input.ratio(1, 16)? {
+        return input.int_in_range(0..=5);
+    }
+    let required = command.arity.unsigned_abs() - 1;
+    if command.arity > 0 {
+        return Ok(required);
+    }
+    Ok(required + input.choose(&[0, 0, 0, 1, 1, 2, 3, 4])?)
 }
 
 /// Appends a command of the table with any arguments, sometimes inside a script.
 fn command(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
-    let names = Command::all().map(|command| command.name.as_bytes());
-    let name = input.choose_iter(names.filter(|name| name != b"quit").collect::<Vec<_>>())?;
-    let mut argv = match input.int_in_range(0..=7)? {
-        0 => vec![name],
-        1 => vec![name, one_of(ARGS, input)?],
-        2 => {
-            let script = input.choose(&SCRIPTS)?.as_bytes();
-            vec![b"eval", script, b"1", one_of(KEYS, input)?, name]
-        }
-        _ => vec![name, one_of(KEYS, input)?],
-    };
-    for _ in 0..*input.choose(&[0, 0, 1, 1, 2, 2, 3, 4])? {
-        argv.push(one_of(ARGS, input)?);
+    let command = choose_command(input)?;
+    let mut argv = vec![command.name.as_bytes()];
+    let starts_with_key = !command.keys(&[Bytes::new()]).is_empty();
+    for index in 0..argument_count(command, input)? {
+        let is_key = index == 0 && starts_with_key;
+        argv.push(one_of(if is_key { KEYS } else { ARGS }, input)?);
+    }
+    if input.ratio(1, 8)? {
+        let script = input.choose(&SCRIPTS)?.as_bytes();
+        argv.splice(..0, [b"eval", script, b"1", one_of(KEYS, input)?]);
     }
     out.extend(format!("*{}\r\n", argv.len()).bytes());
     for arg in argv {
         out.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
     }
+    Ok(())
+}
+
+/// Appends a command, or sometimes a transaction, which single commands rarely form by chance.
+fn command_or_transaction(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
+    if input.ratio(15, 16)? {
+        return command(input, out);
+    }
+    if input.arbitrary()? {
+        out.extend(b"WATCH a\r\n");
+    }
+    out.extend(b"MULTI\r\n");
+    for _ in 0..input.int_in_range(1..=3)? {
+        command(input, out)?;
+    }
+    out.extend(b"EXEC\r\n");
     Ok(())
 }
 
@@ -118,10 +164,23 @@ fuzz_target!(init: quorate_script::run_if_child(), |input: &[u8]| {
     }
     let mut input = Unstructured::new(input);
     let mut bytes = Vec::new();
-    while !input.is_empty() && command(&mut input, &mut bytes).is_ok() {}
+    while !input.is_empty() && command_or_transaction(&mut input, &mut bytes).is_ok() {}
     bytes.extend(b"RESET\r\nECHO end\r\n");
     let replies = FRONTEND.0.block_on(call(&bytes));
     let bytes = bytes.escape_ascii();
     let text = replies.escape_ascii();
     assert!(replies.ends_with(b"+RESET\r\n$3\r\nend\r\n"), "{bytes}\n{text}");
+});
+
+// Half of the mutations keep a short prefix and append random commands. libFuzzer's own mutations
+// change few bytes, so most of a run repeats commands that have already been tried.
+fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
+    let mut rng = StdRng::seed_from_u64(seed.into());
+    if rng.random() {
+        return fuzzer_mutate(data, size, size_max);
+    }
+    let start = rng.random_range(0..=size.min(size_max).min(TAIL_BYTES / 2));
+    let end = size_max.min(start + TAIL_BYTES);
+    rng.fill(&mut data[start..end]);
+    end
 });
