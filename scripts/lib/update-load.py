@@ -1,6 +1,6 @@
 """Writes new keys with the Python client until SIGTERM, for scripts/checks/update.
 
-usage: python3 scripts/lib/update-load.py BUCKET DIR URL...
+usage: python3 scripts/lib/update-load.py BUCKET DIR GATEWAY_URL NODE_URL...
 
 Each acknowledged write becomes a file in DIR, for `quorate verify`. Exits with 1 as soon as a
 request fails, or a read does not return the value that was just written.
@@ -36,14 +36,12 @@ def write(bucket_name, directory, urls):
 
 
 def main():
-    bucket, directory, *urls = sys.argv[1:]
+    bucket, directory, gateway, *urls = sys.argv[1:]
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    # One client begins at each URL, and fails over to the others.
-    with ThreadPoolExecutor(len(urls)) as pool:
-        writers = [
-            pool.submit(write, bucket, Path(directory), urls[first:] + urls[:first])
-            for first in range(len(urls))
-        ]
+    # One client uses the gateway. The others list the nodes in different orders.
+    url_lists = [[gateway], *(urls[first:] + urls[:first] for first in range(len(urls)))]
+    with ThreadPoolExecutor(len(url_lists)) as pool:
+        writers = [pool.submit(write, bucket, Path(directory), urls) for urls in url_lists]
     for writer in writers:
         writer.result()
 

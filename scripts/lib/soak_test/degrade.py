@@ -1,4 +1,4 @@
-"""Builds and controls degrade.c, which makes a running process slow or slightly wrong."""
+"""Builds and controls degrade.c, which injects disk, clock and network faults into a process."""
 
 import ctypes
 import mmap
