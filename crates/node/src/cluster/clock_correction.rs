@@ -4,6 +4,9 @@
 //! down. If the median is at least [`OUTLIER_SKEW_MS`] away, the local clock is an *outlier*, and
 //! the node uses the median instead. `clocks` has the rule for skew above 30 minutes.
 //!
+//! A non-member with at least three samples excludes its own clock. After `quorate grow` it shares
+//! a clock with a member, and counting that clock twice could tie the vote.
+//!
 //! A suspension that stops the monotonic clock looks like a step of the wall clock, although the
 //! samples are then wrong and the wall clock is right. So a step makes all samples *unconfirmed*,
 //! and the first new sample decides. If it matches the same peer's previous one, the monotonic
@@ -26,6 +29,8 @@ pub(crate) const OUTLIER_SKEW_MS: u64 = 5_000;
 /// The skew below which a clock stops being an outlier. Without this hysteresis, jitter would move
 /// ownership back and forth.
 const RECOVERED_SKEW_MS: u64 = 4_000;
+/// The smallest vote in which one wrong clock is outvoted.
+const VOTERS_MIN: usize = 3;
 
 /// The peers' clock samples, and the result of their vote on the local wall clock.
 #[derive(Debug, Default)]
@@ -42,6 +47,8 @@ pub(crate) struct ClockCorrection {
     /// How far the median is ahead of the local clock. `None` unless that clock is an outlier.
     median_offset_ms: Option<i64>,
     is_pending: bool,
+    /// Whether this node is in a live layout.
+    is_member: bool,
 }
 
 impl ClockCorrection {
@@ -99,10 +106,11 @@ impl ClockCorrection {
 
     /// Repeats the vote. `awaited` has the peers that lack a confirmed sample, and should provide
     /// one soon.
-    pub(crate) fn vote(&mut self, awaited: &BTreeSet<NodeId>) {
+    pub(crate) fn vote(&mut self, awaited: &BTreeSet<NodeId>, is_member: bool) {
         if self.origin_ms == 0 {
             return;
         }
+        self.is_member = is_member;
         let offsets: Vec<i64> = self
             .samples
             .values()
@@ -118,7 +126,10 @@ impl ClockCorrection {
     }
 
     /// Returns the median of the peers' offsets, if it makes the local clock an outlier.
-    fn outlier_offset_ms(&self, offsets_ms: Vec<i64>) -> Option<i64> {
+    fn outlier_offset_ms(&self, mut offsets_ms: Vec<i64>) -> Option<i64> {
+        if self.is_member || offsets_ms.len() < VOTERS_MIN {
+            offsets_ms.push(0);
+        }
         let threshold_ms = if self.is_outlier() {
             RECOVERED_SKEW_MS
         } else {
@@ -140,8 +151,8 @@ impl ClockCorrection {
             && (is_outlier_with(i64::MIN) || is_outlier_with(i64::MAX))
     }
 
-    /// Whether a majority of all clocks, counting this node's own, differ from the local clock in
-    /// the same direction. The samples may be unconfirmed.
+    /// Whether a majority of the voting clocks differ from the local clock in the same direction.
+    /// The samples may be unconfirmed.
     pub(crate) fn is_outlier(&self) -> bool {
         self.median_offset_ms.is_some()
     }

@@ -270,7 +270,7 @@ impl ClockSkewMonitor {
     /// nearer median first. The medians are taken over `own` and the known clocks of `nodes`.
     fn offsets_from_medians(&self, own: i64, nodes: &BTreeSet<NodeId>) -> [i64; 2] {
         let others = nodes.iter().filter_map(|node| self.others.get(node));
-        medians(others.map(|clock| own - clock).collect())
+        medians(others.chain([&own]).map(|clock| own - clock).collect())
     }
 
     /// Returns the synchronization state of the local clock. `has_others` is whether any other
@@ -326,10 +326,9 @@ impl ClockSkewMonitor {
     }
 }
 
-/// Returns the two medians of the peers' clock offsets and the local clock's offset of 0, with the
-/// nearer one first. They are equal for an odd number of clocks.
+/// Returns the two medians of at least one clock offset, with the one nearer to 0 first. They are
+/// equal for an odd number of clocks.
 pub(crate) fn medians(mut offsets_ms: Vec<i64>) -> [i64; 2] {
-    offsets_ms.push(0);
     offsets_ms.sort_unstable();
     let count = offsets_ms.len();
     let mut medians = [offsets_ms[(count - 1) / 2], offsets_ms[count / 2]];

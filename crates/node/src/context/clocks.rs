@@ -93,7 +93,8 @@ impl NodeContext {
 
     fn update_clock_correction(&mut self) {
         let awaited = self.awaited_clock_samples();
-        self.clock_correction.vote(&awaited);
+        let is_member = self.layouts.node(self.config.me).is_some();
+        self.clock_correction.vote(&awaited, is_member);
         self.update_wall_clock();
         let is_corrected = self.clock_correction.is_corrected();
         if self.awaits_clock_samples() || is_corrected == self.has_logged_clock_correction {
@@ -132,8 +133,8 @@ impl NodeContext {
         awaited
     }
 
-    /// Whether a majority of all clocks, counting this node's own, differ from the local clock by
-    /// seconds in the same direction.
+    /// Whether a majority of the voting clocks differ from the local clock by seconds in the same
+    /// direction.
     pub(crate) fn is_clock_outlier(&self) -> bool {
         self.clock_correction.is_outlier()
     }

@@ -219,6 +219,21 @@ fn a_delay_in_either_direction_does_not_shift_the_corrected_time() {
     }
 }
 
+/// Node 3 has not joined yet, and runs on the machine of node 0.
+#[test]
+fn a_node_outside_the_layout_is_outvoted_together_with_its_sibling() {
+    let mut c = Cluster::with_spares(&["here"; 4], 3, no_maintenance());
+    c.advance_clocks(MS);
+    let mut c = c.warmed_up();
+    for at in [0, 3] {
+        set_skew(&mut c, at, 2 * MINUTE_MS);
+    }
+    c.run_for(10 * SECOND);
+    for at in [0, 3] {
+        assert_near(c.nodes[at].clock_correction_ms(), -2 * MINUTE_MS);
+    }
+}
+
 /// The peers' clocks go wrong one after the other, and each peer is then stopped.
 #[test]
 fn stopped_peers_with_large_skew_do_not_move_a_correct_clock() {
