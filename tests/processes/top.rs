@@ -163,3 +163,15 @@ fn a_sample_does_not_delay_a_shutdown() {
     let log = cluster.node(1).log();
     assert!(!log.contains("pending requests"), "{log}");
 }
+
+#[test]
+fn a_node_that_has_not_joined_is_named_as_not_sampled() {
+    let mut cluster = Cluster::init_with_capacity(1, 1);
+    cluster.start_all();
+    cluster.enroll(2);
+    let is_named = || {
+        let output = cluster.ok(&["top", "--duration", "1s"]);
+        output.text().contains("node-2: not a member")
+    };
+    assert!(wait_until(START_MAX, is_named));
+}

@@ -5,6 +5,8 @@ mod summary;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use quorate_client::Client;
+use quorate_client::internal::NodeSample;
 use quorate_protocol::{TOP_DURATION_MAX, TOP_ENTRIES_MAX};
 use quorate_report::group_in_order;
 
@@ -26,8 +28,8 @@ const LOAD_HEADINGS: [&str; 4] = ["REQ/S", "SHARE", "R/S", "W/S"];
 /// of a key. A key is listed only if it stands out from the sampling error.
 ///
 /// Requires the role `metrics`. Keys are shown only for buckets that the credential may read.
-/// Nodes that are unreachable or run version 0.2 are listed as not sampled. The exit code is 0 if
-/// any node was sampled.
+/// Nodes that are unreachable, have not joined or run version 0.2 are listed as not sampled. The
+/// exit code is 0 if any node was sampled.
 #[derive(clap::Args)]
 pub(crate) struct TopArgs {
     /// How long to sample, from 1s to 60s
@@ -60,7 +62,11 @@ impl TopArgs {
         let samples = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let spinner = show_progress(format!("Sampling requests for {:?}...", self.duration));
-            let samples = client.sample_requests(self.duration).await;
+            let (mut samples, non_members) = tokio::join!(
+                client.sample_requests(self.duration),
+                non_member_samples(&client, self.duration)
+            );
+            samples.extend(non_members);
             spinner.finish_and_clear();
             Ok(samples)
         })?;
@@ -74,6 +80,22 @@ impl TopArgs {
             Format::Table => print_summary(&summary, self.duration),
         }
     }
+}
+
+/// Lists the nodes that have not joined as not sampled, if the status arrives in time. After
+/// `quorate grow`, they already serve a share of their machine's connections.
+async fn non_member_samples(client: &Client, timeout: Duration) -> Vec<NodeSample> {
+    let Ok(Ok(status)) = tokio::time::timeout(timeout, client.status()).await else {
+        return Vec::new();
+    };
+    let others = status.non_members.into_iter();
+    others
+        .filter(|node| !node.is_duplicate && !node.has_left)
+        .map(|node| NodeSample {
+            node: node.name,
+            result: Err("not a member of the cluster".to_owned()),
+        })
+        .collect()
 }
 
 /// Shows the message with a spinner on a terminal, and as a line otherwise.
