@@ -333,7 +333,8 @@ fn non_member_note(non_member: &NonMember) -> Warning {
             name,
             format!(
                 "{name} is running at {quic} but has not joined the cluster. If no join is \
-                 staged, run `quorate cluster join` with the JSON file from `quorate enroll`."
+                 staged, run `quorate cluster join` with the JSON file from `quorate enroll` or \
+                 `quorate grow`."
             ),
         )
     }
