@@ -45,6 +45,35 @@ fn begin_slowly(cluster: &Cluster) -> u64 {
     version
 }
 
+/// Returns the version of the layout.
+fn begin_paused_join(cluster: &mut Cluster, numbers: &[u16]) -> u64 {
+    for number in numbers {
+        let file = cluster.enroll(*number);
+        cluster.ok(&["cluster", "join", file.to_str().expect("a path in text")]);
+    }
+    cluster.ok(&["cluster", "pause"]);
+    apply(cluster)
+}
+
+/// Until the first change ends, requests need the founder, whose layout has no other node. A later
+/// join does not block restarts.
+#[test]
+fn a_restart_waits_while_the_cluster_grows_from_one_node() {
+    let mut cluster = Cluster::init_as(1, 3, &["--partitions", "16"]);
+    cluster.start_all();
+    let version = begin_paused_join(&mut cluster, &[2, 3]);
+    let check = cluster.cli(&["status", "--check-restart"]).expect(1);
+    let output = check.text();
+    assert!(output.contains("[layout_change_in_progress]"), "{output}");
+
+    cluster.ok(&["cluster", "resume"]);
+    assert!(wait_until(BOUND, || is_done(&cluster, version)));
+    let version = begin_paused_join(&mut cluster, &[4]);
+    let is_safe = || cluster.cli(&["status", "--check-restart"]).code == Some(0);
+    assert!(wait_until(BOUND, is_safe));
+    assert!(!is_done(&cluster, version));
+}
+
 /// The cluster grows from three nodes to six. Then the first three leave. During each change one
 /// node is killed. No strict read misses an acknowledged write, no write is lost, and only requests
 /// to the killed process fail.

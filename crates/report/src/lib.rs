@@ -33,7 +33,7 @@ pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedKeyspaceChange};
 pub use availability::{Availability, Outage};
 pub use health::availability::down_nodes_hint;
 pub use health::hosts::HostMap;
-pub use health::redundancy::required_machine_warning;
+pub use health::redundancy::{growing_region_notice, required_machine_warning};
 pub use keyspace_purge::{KeyspacePurge, KeyspacePurgeState};
 pub use latency::{LatencyFigure, NodeLatency};
 pub use local::LocalChecks;

@@ -9,7 +9,7 @@ use quorate_protocol::{
 };
 use quorate_report::{
     MachineMap, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
-    Warning, WarningCode, group_in_order, host_of,
+    Warning, WarningCode, group_in_order, growing_region_notice, host_of,
 };
 use serde_json::json;
 
@@ -163,9 +163,16 @@ impl StatusArgs {
             let now = SystemTime::now().duration_since(UNIX_EPOCH);
             let now_s = now.map_or(0, |since| since.as_secs());
             let mut overview = Overview::new(&status, &client.layout(), now_s);
-            if overview.availability.is_none() {
+            if overview.availability.is_none() || self.check_restart {
                 match client.layouts().await {
-                    Ok(known) => overview.check_availability(&status, &known),
+                    Ok(known) => {
+                        if overview.availability.is_none() {
+                            overview.check_availability(&status, &known);
+                        }
+                        if self.check_restart {
+                            overview.warnings.extend(growing_region_notice(&known.live));
+                        }
+                    }
                     Err(error) => overview.warnings.push(Warning::new(
                         WarningCode::AvailabilityUnknown,
                         format!("Availability unknown: failed to fetch layouts: {error}."),
@@ -200,7 +207,11 @@ fn check_restart(
     format: Format,
 ) -> Result<(), Failure> {
     let mut blockers = overview.warnings;
-    blockers.retain(|warning| warning.code.blocks_restart() && !ignored.contains(&warning.code));
+    // A layout change is among the warnings only if `growing_region_notice` has added it.
+    blockers.retain(|Warning { code, .. }| {
+        (code.blocks_restart() || *code == WarningCode::LayoutChangeInProgress)
+            && !ignored.contains(code)
+    });
     match format {
         Format::Json => output::json(&json!({ "warnings": blockers }))?,
         Format::Table if blockers.is_empty() => output::line("Nothing blocks a node restart.")?,

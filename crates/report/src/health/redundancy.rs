@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, NodeLayoutStatus};
+use quorate_protocol::{ClusterStatus, LiveLayouts, NodeLayoutStatus};
 use quorate_ring::{Layout, NodeSpec};
 
 use crate::health::hosts::HostMap;
@@ -40,6 +40,24 @@ fn small_regions(layout: &Layout) -> impl Iterator<Item = &str> {
     layout
         .regions()
         .filter(|region| layout.machines(region) < FAULT_TOLERANT_REPLICAS)
+}
+
+/// Returns a notice if a region is growing from fewer than three machines. Requests also need
+/// quorums in the old layout until it is retired, so a restart should wait for that.
+#[must_use]
+pub fn growing_region_notice(live: &LiveLayouts) -> Option<Warning> {
+    let newest = live.newest();
+    let region = live.all().find_map(|old| {
+        small_regions(old).find(|region| old.machines(region) < newest.machines(region))
+    })?;
+    Some(Warning::new(
+        WarningCode::LayoutChangeInProgress,
+        format!(
+            "Region {region} cannot tolerate a restart until the layout change to version {} \
+             completes. `quorate cluster progress` shows what it waits for.",
+            newest.version()
+        ),
+    ))
 }
 
 /// Warns about each region that no longer tolerates the loss of a node, because nodes were removed.

@@ -259,6 +259,7 @@ warning_codes! {
 impl WarningCode {
     /// Whether a rolling restart must wait for this condition to end, because stopping a node could
     /// break a quorum. Every code above severity `info` blocks, unless it is listed as harmless.
+    /// [`growing_region_notice`](crate::growing_region_notice) blocks too, although it is `info`.
     #[must_use]
     pub fn blocks_restart(self) -> bool {
         let is_harmless = matches!(
