@@ -64,6 +64,20 @@ def degrade(field, value, machines):
     require(control.affected_calls > 0, f"{field} had no effect on {machine.name}")
 
 
+@contextmanager
+def skew_clock(seconds, machines):
+    """Steps the machine's clock, and checks that each of its nodes corrects it."""
+    [machine] = machines
+
+    def corrections():
+        return machine.log.read_text().count("using their median time")
+
+    expected = corrections() + len(machine.nodes)
+    with degrade("clock_offset_seconds", seconds, machines):
+        yield
+        retry(lambda: require(corrections() >= expected, f"{machine.name} keeps its wrong time"))
+
+
 def draw_round(machines, rng, may_restart):
     """Each permitted kind of fault once, in random order, as (name, fault, machines)."""
 
@@ -81,7 +95,7 @@ def draw_round(machines, rng, may_restart):
         ("SIGSTOP", pause, any_machine()),
         ("region SIGSTOP", pause, region_of(rng.choice(machines))),
         ("slow disk", partial(degrade, "sync_delay_us", SYNC_DELAY_US), any_machine()),
-        ("clock skew", partial(degrade, "clock_offset_seconds", skew), any_machine()),
+        ("clock skew", partial(skew_clock, skew), any_machine()),
         ("reordering", partial(degrade, "datagram_delay_us", DATAGRAM_DELAY_US), any_machine()),
     ]
     if may_restart:
