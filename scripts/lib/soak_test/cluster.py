@@ -10,8 +10,9 @@ from http.client import HTTPConnection, HTTPException
 
 from .degrade import Control, build_library
 
-# Bounds every wait. It is generous, because the machine may be heavily loaded.
-WAIT_SECONDS_MAX = 300
+# Bounds every wait. It is generous, because the host may be heavily loaded. A warning about backups
+# can also outlast a clock skew until the node's next check, five minutes later.
+WAIT_SECONDS_MAX = 420
 NODES_PER_MACHINE = 2
 REDIS_PORT_OFFSET = 50
 ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
