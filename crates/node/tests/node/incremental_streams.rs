@@ -214,9 +214,9 @@ fn a_replica_with_a_full_disk_neither_streams_nor_stops_its_peer() {
     assert_eq!(filled.c.total(STARTED), 0);
 }
 
-/// Each vnode of node 0 lacks about one page, and all of them are ready to request it.
-#[test]
-fn streams_between_regions_keep_to_the_anti_entropy_rate_from_their_first_page() {
+/// Each of node 0's eight vnodes lacks about one page of another region's writes. The budget allows
+/// two pages per second. Returns the missed keys.
+fn behind_another_region() -> (Cluster, Vec<String>) {
     let limits = Limits {
         anti_entropy_bytes_per_second: 500_000,
         ..no_maintenance()
@@ -229,6 +229,29 @@ fn streams_between_regions_keep_to_the_anti_entropy_rate_from_their_first_page()
         c.store_record_on(3..6, key, &record);
     }
     (3..6).for_each(|peer| c.start_exchanges(0, peer));
+    (c, keys)
+}
+
+/// On a slow link, several first pages would otherwise be requested before any is paid for.
+#[test]
+fn the_first_page_of_a_stream_reserves_budget() {
+    let (mut c, _) = behind_another_region();
+    let is_page = |envelope: &Envelope| {
+        let reply = envelope.as_maintenance_reply();
+        envelope.to == 0 && matches!(reply, Some(MaintenanceReply::Stream(Some(_))))
+    };
+    let began = c.now;
+    while c.in_flight(is_page) == 0 {
+        assert!(c.now.since(began) < 60 * SECOND, "no stream has begun");
+        c.run_without(SECOND / 10, is_page);
+    }
+    c.run_without(SECOND / 10, is_page);
+    assert_eq!(c.in_flight(is_page), 1);
+}
+
+#[test]
+fn a_stream_between_regions_keeps_to_the_anti_entropy_rate() {
+    let (mut c, keys) = behind_another_region();
     let began = c.now;
     let mut stored = 0;
     while stored < keys.len() {
