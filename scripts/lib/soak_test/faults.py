@@ -75,7 +75,7 @@ def skew_clock(seconds, machines):
     expected = corrections() + len(machine.nodes)
     with degrade("clock_offset_seconds", seconds, machines):
         yield
-        retry(lambda: require(corrections() >= expected, f"{machine.name} keeps its wrong time"))
+        retry(lambda: require(corrections() >= expected, f"{machine.name} is still skewed"))
 
 
 def draw_round(machines, rng, may_restart):

@@ -29,7 +29,7 @@ pub(crate) const OUTLIER_SKEW_MS: u64 = 5_000;
 /// The skew below which a clock stops being an outlier. Without this hysteresis, jitter would move
 /// ownership back and forth.
 const RECOVERED_SKEW_MS: u64 = 4_000;
-/// The smallest vote in which one wrong clock is outvoted.
+/// The smallest vote in which one skewed clock is outvoted.
 const VOTERS_MIN: usize = 3;
 
 /// The peers' clock samples, and the result of their vote on the local wall clock.
