@@ -5,7 +5,7 @@
 name: quorate
 
 x-quorate: &quorate
-  image: quorate:0.3.0-dev
+  image: quorate:0.3.0
   volumes:
     - data:/var/lib/quorate
   environment: &environment
