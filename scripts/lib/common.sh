@@ -176,9 +176,11 @@ client_crates() {
 
 # Prints the revision of the last release that has samples: its newest tag, or else the commit on
 # which the samples were recorded. Fails without either. Prints nothing if there are no samples.
+# The samples of the current version do not count, because it would be compared with itself.
 last_release() {
-    local minor tag file commit
-    minor=$(printf '%s\n' tests/releases/* |
+    local current minor tag file commit
+    current=$(version)
+    minor=$(printf '%s\n' tests/releases/* | sed "/\/${current%-dev}$/d" |
         sed -n 's,^tests/releases/\([0-9]*\.[0-9]*\)\.0$,\1,p' | sort -V | tail -n 1)
     [ -n "$minor" ] || return 0
     # The filter leaves out pre-releases, such as v0.2.0-rc1.
