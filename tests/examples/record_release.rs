@@ -1,7 +1,7 @@
 //! Records the samples of a release, which every later version must be able to read:
 //!
 //! ```text
-//! cargo build && cargo run -p quorate-tests --example record_release -- 0.2.0
+//! cargo build && cargo run -p quorate-tests --example record_release -- VERSION
 //! ```
 //!
 //! Run it once for each minor version, on the commit of the release. Never change its files later.
