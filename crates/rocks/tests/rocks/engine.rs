@@ -504,10 +504,10 @@ fn an_engine_whose_files_were_deleted_acknowledges_nothing() {
             let temp = tempdir().unwrap();
             let dir = temp.path().join("data");
             let (mut rocks, events) = open(&dir, durability);
+            // The sync follows this check of the files, so the check cannot overlap the damage.
             rocks.free_space(ENOUGH);
             let seq = put(&mut rocks, "before", "1", DurabilityLevel::Synced);
             synced(&mut rocks, &events, seq).unwrap();
-            rocks.free_space(ENOUGH);
 
             damage(&dir.join("db"));
             rocks.free_space(ENOUGH);
