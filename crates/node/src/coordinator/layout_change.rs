@@ -180,7 +180,8 @@ impl Coordinator {
         }
     }
 
-    /// Retries the requests that a node rejected for a layout mismatch.
+    /// Retries the requests that a node rejected for a layout mismatch, except for writes whose
+    /// retry is already scheduled.
     pub(crate) fn retry_after_layout_mismatch(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
@@ -188,7 +189,9 @@ impl Coordinator {
                 continue;
             };
             match &mut state.kind {
-                RequestKind::Write(write) if write.had_wrong_layout(from) => {
+                RequestKind::Write(write)
+                    if write.had_wrong_layout(from) && write.resend_at.is_none() =>
+                {
                     self.send_write_to(cx, id, from);
                     self.advance_write(cx, id);
                 }

@@ -1,7 +1,7 @@
 //! Range deletes of dropped buckets, and of vnodes that have moved away.
 
 use quorate_node::Limits;
-use quorate_protocol::{BucketAction, Request, Response};
+use quorate_protocol::{BucketAction, Options, Request, Response};
 use quorate_storage::Family;
 use quorate_storage::memory::Access;
 
@@ -166,6 +166,36 @@ fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
         c.run_for(60 * SECOND);
         assert_eq!(c.versions(2), (3, None));
         assert_eq!(rows(&c, 2), [KEYS; 3]);
+    }
+}
+
+/// Nodes 1 and 2 accept layout 3 only after their cleanups. Until then, they and the other nodes
+/// reject each other's writes.
+#[test]
+fn writes_wait_while_a_cleanup_delays_the_next_layout() {
+    let mut c = Cluster::at_rest_with_spares(3, 1, limits());
+    for i in 0..KEYS {
+        c.store(0, put(&format!("key-{i}"), "v").with(w(3)));
+    }
+    c.apply(0, layout_of(2, 0..4, &[]));
+    for step in 0.. {
+        if c.rows(2, Family::Records) < KEYS {
+            break;
+        }
+        assert!(step < 20_000, "the cleanup has not started");
+        c.pass(5 * MS);
+        c.settle();
+    }
+    c.submit(3, layout_of(3, 1..4, &[]));
+    c.settle();
+    assert_eq!((c.versions(0), c.versions(2)), ((2, Some(3)), (2, None)));
+
+    // With `pw`, hints do not count. Coordinators of both layouts get some of the keys.
+    let write = |i| put(&format!("new-{i}"), "v").with(Options::default().pw(2));
+    let callers: Vec<_> = (0..16).map(|i| c.submit(2, write(i))).collect();
+    for caller in callers {
+        let response = c.wait_for(caller).into_key_response();
+        assert!(response.is_ok(), "{response:?}");
     }
 }
 

@@ -13,8 +13,11 @@ use crate::coordinator::write::messages::send_to_primary;
 use crate::coordinator::write::sloppy::needs_hint;
 use crate::coordinator::{ATTEMPTS_MAX, Coordinator, Timer};
 
-/// The retry delay for a write to a bootstrapping replica.
+/// The retry delay for a write to a replica that is bootstrapping, or still has other layouts.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
+/// The attempts after which a layout mismatch delays the next one. An exchange of layouts does not
+/// end the mismatch while either node must finish a cleanup before it accepts the newer layout.
+const IMMEDIATE_ATTEMPTS_MAX: u32 = 4;
 
 impl Coordinator {
     /// Handles a node's rejection of a write.
@@ -33,6 +36,9 @@ impl Coordinator {
             // The write is retried once both nodes have the same layouts.
             Rejection::LayoutMismatch { .. } if is_primary => {
                 write.on_wrong_layout(from);
+                if write.has_exhausted_attempts(from, IMMEDIATE_ATTEMPTS_MAX) {
+                    self.resend_write_later(cx, id, from);
+                }
                 return cx.on_wrong_layout(from);
             }
             Rejection::Recovering(_)
@@ -113,9 +119,9 @@ impl Coordinator {
         }
     }
 
-    /// Schedules a retry after a bootstrapping replica rejects a write. The write includes values
-    /// from its pre-read that the replica has not copied yet, and the replica accepts it only after
-    /// checking those values.
+    /// Schedules a retry for a replica that needs time to accept a write. For example, a
+    /// bootstrapping replica must first check the values of the write's pre-read that it has not
+    /// copied yet.
     fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
         if let Some(write) = self.write_state_mut(id) {
             write.on_wrong_layout(node);
