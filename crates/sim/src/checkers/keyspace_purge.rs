@@ -80,18 +80,11 @@ pub(crate) fn check_keyspace_purge(world: &mut World) {
 
 /// Describes the keyspace purges still in progress, and the records still stored on non-replicas.
 fn describe_unpurged_data(world: &mut World) -> Vec<String> {
-    let Some(Response::Status(status)) = world.submit_and_wait(Request::Status) else {
-        return vec!["at rest, there is no status".to_owned()];
-    };
+    // Ask every node, because a removed node that is still running appears only in its own status.
     let mut violations = Vec::new();
-    for node in &status.nodes {
-        for keyspace in &node.keyspaces {
-            if keyspace.keyspace_purge.is_some() {
-                violations.push(format!(
-                    "at rest, {} is still purging {keyspace:?}",
-                    node.name
-                ));
-            }
+    for i in 0..world.cluster.hosts.len() {
+        if !world.cluster.gone.contains(&i) {
+            violations.extend(describe_purges_reported_by(world, i));
         }
     }
     // Skip this check if disks may be corrupted. After a fault has destroyed some of a vnode's
@@ -105,6 +98,26 @@ fn describe_unpurged_data(world: &mut World) -> Vec<String> {
             if !replicas.contains(&i) && host.node.as_ref().is_some_and(is_stored) {
                 violations.push(format!(
                     "key {key}: at rest node {i} has it, but is no replica"
+                ));
+            }
+        }
+    }
+    violations
+}
+
+/// Describes the keyspace purges in the cluster status that host `i` returns.
+fn describe_purges_reported_by(world: &mut World, i: usize) -> Vec<String> {
+    let caller = world.send_own_request(0, i, Request::Status);
+    let Some(Response::Status(status)) = world.wait_for_own_response(caller) else {
+        return vec![format!("at rest, node {i} returns no status")];
+    };
+    let mut violations = Vec::new();
+    for node in &status.nodes {
+        for keyspace in &node.keyspaces {
+            if keyspace.keyspace_purge.is_some() {
+                violations.push(format!(
+                    "at rest, node {i} reports that {} is still purging {keyspace:?}",
+                    node.name
                 ));
             }
         }

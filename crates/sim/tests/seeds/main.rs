@@ -527,6 +527,9 @@ fn invariants_hold_with_a_lifecycle() {
     };
     let pinned =
         [9, 59, 134, 166, 193, 220, 336, 951_000_591].map(|seed| (seed, without_locks.clone()));
-    let others = (0..30).map(|seed| (seed, Profile::LIFECYCLE));
+    let removed_node_is_the_last_to_purge = 179_917_315_500_183;
+    let others = (0..30)
+        .chain([removed_node_is_the_last_to_purge])
+        .map(|seed| (seed, Profile::LIFECYCLE));
     hold(pinned.into_iter().chain(others), &sometimes);
 }
