@@ -169,10 +169,9 @@ fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
     }
 }
 
-/// Nodes 1 and 2 accept layout 3 only after their cleanups. Until then, they and the other nodes
-/// reject each other's writes.
-#[test]
-fn writes_wait_while_a_cleanup_delays_the_next_layout() {
+/// Returns four nodes, of which nodes 1 and 2 accept layout 3 only after their cleanups. Until
+/// then, they and the other nodes reject each other's writes.
+fn cluster_whose_cleanups_delay_a_layout() -> Cluster {
     let mut c = Cluster::at_rest_with_spares(3, 1, limits());
     for i in 0..KEYS {
         c.store(0, put(&format!("key-{i}"), "v").with(w(3)));
@@ -189,13 +188,42 @@ fn writes_wait_while_a_cleanup_delays_the_next_layout() {
     c.submit(3, layout_of(3, 1..4, &[]));
     c.settle();
     assert_eq!((c.versions(0), c.versions(2)), ((2, Some(3)), (2, None)));
+    c
+}
 
-    // With `pw`, hints do not count. Coordinators of both layouts get some of the keys.
-    let write = |i| put(&format!("new-{i}"), "v").with(Options::default().pw(2));
-    let callers: Vec<_> = (0..16).map(|i| c.submit(2, write(i))).collect();
-    for caller in callers {
-        let response = c.wait_for(caller).into_key_response();
-        assert!(response.is_ok(), "{response:?}");
+#[test]
+fn writes_wait_while_a_cleanup_delays_the_next_layout() {
+    // Hints cannot meet these quorums. Coordinators of both layouts get some of the keys.
+    for options in [Options::default().pw(2), w(3).sloppy(false)] {
+        let mut c = cluster_whose_cleanups_delay_a_layout();
+        let write = |i| put(&format!("new-{i}"), "v").with(options);
+        let callers: Vec<_> = (0..16).map(|i| c.submit(2, write(i))).collect();
+        // The cleanups end during the first pause between the retries.
+        for _ in 0..250 {
+            c.settle();
+            c.pass(MS);
+        }
+        for caller in callers {
+            let response = c.response_to(caller);
+            assert!(
+                response.is_some_and(Response::is_written),
+                "{options:?}: {response:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn hints_serve_writes_at_once_while_a_cleanup_delays_the_next_layout() {
+    let mut c = cluster_whose_cleanups_delay_a_layout();
+    for i in 0..16 {
+        let caller = c.submit(2, put(&format!("new-{i}"), "v"));
+        c.settle();
+        let response = c.response_to(caller);
+        assert!(
+            response.is_some_and(Response::is_written),
+            "key {i}: {response:?}"
+        );
     }
 }
 

@@ -175,8 +175,8 @@ impl Coordinator {
         self.finish(cx, id, response);
     }
 
-    /// Step 5. Sends a hint to the next fallback, because the primary or fallback `failed` will not
-    /// store the write. `handoff` delivers the hint when the primary is back.
+    /// Step 5. Sends a hint to the next fallback, because the primary or fallback `failed` cannot
+    /// store the write now. `handoff` delivers the hint when the primary is back.
     pub(super) fn request_hint(&mut self, cx: &mut NodeContext, id: RequestId, failed: NodeId) {
         if !self.try_withhold_hint(cx, id, failed) {
             self.store_hint_for(cx, id, failed);

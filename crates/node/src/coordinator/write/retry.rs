@@ -15,8 +15,9 @@ use crate::coordinator::{ATTEMPTS_MAX, Coordinator, Timer};
 
 /// The retry delay for a write to a replica that is bootstrapping, or still has other layouts.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
-/// The attempts after which a layout mismatch delays the next one. An exchange of layouts does not
-/// end the mismatch while either node must finish a cleanup before it accepts the newer layout.
+/// How often a write is sent to a primary with other layouts before further attempts are delayed.
+/// An exchange of layouts does not end the mismatch while either node must finish a cleanup before
+/// it accepts the newer layout.
 const IMMEDIATE_ATTEMPTS_MAX: u32 = 4;
 
 impl Coordinator {
@@ -33,11 +34,13 @@ impl Coordinator {
         };
         let is_primary = !write.fallbacks.contains(from);
         match rejection {
-            // The write is retried once both nodes have the same layouts.
+            // The write is retried once the nodes have exchanged their layouts. If that does not
+            // help, the retries slow down, and a fallback stores a hint meanwhile.
             Rejection::LayoutMismatch { .. } if is_primary => {
                 write.on_wrong_layout(from);
                 if write.has_exhausted_attempts(from, IMMEDIATE_ATTEMPTS_MAX) {
                     self.resend_write_later(cx, id, from);
+                    self.request_hint(cx, id, from);
                 }
                 return cx.on_wrong_layout(from);
             }
