@@ -13,6 +13,7 @@ use crate::cluster::quorum::QuorumFailure;
 use crate::context::NodeContext;
 use crate::coordinator::paths::failover_candidates;
 use crate::coordinator::requirements::{QuorumRequirements, write_requirements};
+use crate::coordinator::write::retry::IMMEDIATE_ATTEMPTS_MAX;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{
     ATTEMPTS_MAX, BucketCheck, Coordinator, KeyRead, RequestKind, Subrequest,
@@ -180,8 +181,8 @@ impl Coordinator {
         }
     }
 
-    /// Retries the requests that a node rejected for a layout mismatch, except for writes whose
-    /// retry is already scheduled.
+    /// Retries the requests that a node rejected for a layout mismatch, except for writes that
+    /// have used their immediate attempts on it. A timer retries those.
     pub(crate) fn retry_after_layout_mismatch(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
@@ -190,7 +191,8 @@ impl Coordinator {
             };
             match &mut state.kind {
                 RequestKind::Write(write)
-                    if write.had_wrong_layout(from) && write.resend_at.is_none() =>
+                    if write.had_wrong_layout(from)
+                        && !write.has_exhausted_attempts(from, IMMEDIATE_ATTEMPTS_MAX) =>
                 {
                     self.send_write_to(cx, id, from);
                     self.advance_write(cx, id);

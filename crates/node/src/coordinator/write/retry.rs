@@ -18,7 +18,7 @@ const RESEND_PAUSE: Duration = Duration::from_millis(200);
 /// How often a write is sent to a primary with other layouts before further attempts are delayed.
 /// An exchange of layouts does not end the mismatch while either node must finish a cleanup before
 /// it accepts the newer layout.
-const IMMEDIATE_ATTEMPTS_MAX: u32 = 4;
+pub(crate) const IMMEDIATE_ATTEMPTS_MAX: u32 = 4;
 
 impl Coordinator {
     /// Handles a node's rejection of a write.
