@@ -237,7 +237,6 @@ impl AntiEntropy {
                 Err(rejection) => self.interrupt_exchange(cx, &exchange, rejection.into()),
             };
         };
-        cx.health.slowness.record_load(cx.now);
         if !self.has_budget(cx.now, peer) {
             exchange.stream = Some(stream);
             exchange.step = ExchangePhase::AwaitsBudget;
@@ -288,6 +287,7 @@ impl AntiEntropy {
         let (Some(page), Some(mut stream)) = (page, exchange.stream.take()) else {
             return self.restart_after_stream(cx, exchange);
         };
+        cx.health.slowness.record_load(cx.now);
         let vnode = exchange.vnode;
         let records = page.records;
         if records

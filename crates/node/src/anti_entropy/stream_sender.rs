@@ -13,7 +13,7 @@ impl AntiEntropy {
     /// Runs one time slice of a page. Returns the reply once there is one.
     pub(crate) fn stream_page_slice(
         &mut self,
-        cx: &NodeContext,
+        cx: &mut NodeContext,
         job: &mut StreamPageJob,
         units: usize,
         is_late: bool,
@@ -30,6 +30,7 @@ impl AntiEntropy {
             return Some(rejected(Rejection::Recovering(reason)));
         }
         job.keys_min = 0;
+        cx.health.slowness.record_load(cx.now);
         job.read_slice(cx, units, is_late)
     }
 

@@ -386,7 +386,6 @@ impl Node {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
                 };
-                self.cx.health.slowness.record_load(self.cx.now);
                 match StreamPageJob::new(from, message) {
                     Ok(job) => return self.cx.add_maintenance_job(waiter, Job::Stream(job)),
                     Err(rejection) => Err(rejection),

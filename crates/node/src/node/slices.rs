@@ -70,9 +70,10 @@ impl Node {
             Job::Scan(scan) => scan.run_next_slice(&mut self.cx.replica, units),
             Job::Root(message) => self.cx.replica.build_root_reply(message, units),
             Job::Roots(roots) => roots.run_next_slice(now, &mut self.cx.replica, units),
-            Job::Stream(page) => self
-                .anti_entropy
-                .stream_page_slice(&self.cx, page, units, is_late),
+            Job::Stream(page) => {
+                self.anti_entropy
+                    .stream_page_slice(&mut self.cx, page, units, is_late)
+            }
             Job::Parts(_, parts) => parts.run_next_slice(&mut self.cx.replica, units),
             Job::Reconcile(_, reconcile) => {
                 let reply = self.cx.reconcile_slice(reconcile, units, is_late);

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use quorate_node::{Limits, RequestLogConfig};
-use quorate_protocol::{BucketKind, Condition, Request};
+use quorate_protocol::{
+    BucketKind, Condition, MaintenanceRequest, Message, ReplicaRequest, Request,
+};
 use quorate_report::{Overview, WarningCode};
 use quorate_ring::NodeId;
 
@@ -171,28 +173,46 @@ fn an_overloaded_node_is_slow_only_if_its_disk_is() {
     assert_eq!(slow_nodes(&t), [owner]);
 }
 
-#[test]
-fn a_rebuilding_node_and_its_source_are_not_slow() {
+/// Returns a cluster in which a rebuilding node has asked for a stream, and that request. Its
+/// recipient responds late.
+fn cluster_with_a_late_stream_source() -> (TimedCluster, Envelope) {
     let mut filled = PopulatedCluster::new(3_000, no_maintenance());
     filled.lose_disk();
-    let is_stream = |e: &Envelope| {
-        matches!(
-            e.as_maintenance(),
-            Some(quorate_protocol::MaintenanceRequest::Stream(_))
-        )
-    };
+    let is_stream =
+        |e: &Envelope| matches!(e.as_maintenance(), Some(MaintenanceRequest::Stream(_)));
     while filled.c.in_flight(is_stream) == 0 {
         filled.c.run_without(5 * MS, is_stream);
     }
     let request = filled.c.hold(is_stream).remove(0);
     let mut t = TimedCluster::new(filled.c);
     t.hosts[request.to].delay = 100 * MS;
+    (t, request)
+}
+
+#[test]
+fn a_rebuilding_node_and_its_source_are_not_slow() {
+    let (mut t, request) = cluster_with_a_late_stream_source();
     // Repeat the request, so that the stream lasts.
     for _ in 0..7 {
         t.c.wire.push(request.clone());
         assert_stay_slow(&mut t, 2, &[]);
     }
     t.run_for(14 * SECOND);
+    assert_eq!(slow_nodes(&t), [request.to]);
+}
+
+#[test]
+fn a_node_that_declines_streams_is_slow() {
+    let (mut t, mut request) = cluster_with_a_late_stream_source();
+    if let Message::Replica(_, _, ReplicaRequest::Maintenance(maintenance)) = &mut request.message
+        && let MaintenanceRequest::Stream(stream) = &mut **maintenance
+    {
+        stream.keys_min = u64::MAX;
+    }
+    for _ in 0..14 {
+        t.c.wire.push(request.clone());
+        t.run_for(2 * SECOND);
+    }
     assert_eq!(slow_nodes(&t), [request.to]);
 }
 

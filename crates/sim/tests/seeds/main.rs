@@ -484,7 +484,12 @@ fn conditional_puts_succeed_with_a_degraded_replica_and_after_a_wrong_clock() {
         "node is slow",
         "ProposerBackedOff",
     ];
-    first_seeds_hold(40, &Profile::LINEARIZABLE_DEGRADED, &sometimes);
+    let slow_node_is_denied_a_stream = 179_917_721_800_028;
+    let seeds = [slow_node_is_denied_a_stream].into_iter().chain(0..40);
+    hold(
+        seeds.map(|seed| (seed, Profile::LINEARIZABLE_DEGRADED)),
+        &sometimes,
+    );
 }
 
 #[test]
