@@ -8,6 +8,9 @@
 //! Before the fault, a client stores a linearizable value with a TTL, takes a lock, and dies. The
 //! value must not expire early, and a rival must get the lock while the fault lasts.
 
+use std::collections::BTreeMap;
+
+use quorate_node::Event as NodeEvent;
 use quorate_protocol::{
     Action, Condition, Consistency, ExpirySpec, Get, KeyResponse, KeyWrite, LockClient,
     LockOperation, LockOutcome, MaintenanceRequest, Message, NewValue, Options, PropertyChanges,
@@ -71,6 +74,8 @@ pub(crate) struct RecoveryWorkload {
     /// The node that neither sends nor reads the health fields that version 0.2 lacks.
     old_node: Option<usize>,
     duel_failures: u32,
+    /// How often a proposer had backed off from a duel when each request was sent, by its key.
+    backoffs_before: BTreeMap<String, u64>,
     rival_has_lock: bool,
     has_ended: bool,
 }
@@ -82,6 +87,7 @@ impl RecoveryWorkload {
             old_node,
             log: Log::new(CALLERS),
             duel_failures: 0,
+            backoffs_before: BTreeMap::new(),
             rival_has_lock: false,
             has_ended: false,
             rng,
@@ -113,6 +119,7 @@ impl RecoveryWorkload {
         let node = self.draw_node(world);
         let (bucket, key) = request.target().expect("a key request");
         let key = format!("{bucket}/{key}");
+        self.backoffs_before.insert(key.clone(), backoffs(world));
         self.log.send(world, node, TIMEOUT_MS_MAX, key, op, request);
         world.count(REQUESTS_SENT);
     }
@@ -170,6 +177,12 @@ impl RecoveryWorkload {
         };
         self.send(world, Op::Put { must_succeed }, write_one(put, options));
     }
+}
+
+/// How often a proposer has backed off from a duel.
+fn backoffs(world: &World) -> u64 {
+    let count = world.stats.events.get(&NodeEvent::ProposerBackedOff);
+    count.copied().unwrap_or(0)
 }
 
 /// Whether a request was rejected for lack of a local quorum in a region with two replicas. Such a
@@ -231,10 +244,16 @@ impl Workload for RecoveryWorkload {
             if !is_linearizable && lacks_second_replica(&response) {
                 return;
             }
-            if is_linearizable
-                && matches!(response, Response::QuorumTimeout(_))
-                && self.duel_failures < DUEL_FAILURES_MAX
-            {
+            // A proposer that loses a duel fails the writes in its log. If it backs off, it also
+            // rejects those that it had queued.
+            let has_lost_duel = match response {
+                Response::QuorumTimeout(_) => true,
+                Response::Rejected(Rejection::Recovering(_)) => {
+                    backoffs(world) > self.backoffs_before[&sent.key]
+                }
+                _ => false,
+            };
+            if is_linearizable && has_lost_duel && self.duel_failures < DUEL_FAILURES_MAX {
                 self.duel_failures += 1;
                 return;
             }

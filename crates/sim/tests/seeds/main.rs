@@ -485,7 +485,13 @@ fn conditional_puts_succeed_with_a_degraded_replica_and_after_a_wrong_clock() {
         "ProposerBackedOff",
     ];
     let slow_node_is_denied_a_stream = 179_917_721_800_028;
-    let seeds = [slow_node_is_denied_a_stream].into_iter().chain(0..40);
+    let put_is_queued_when_its_proposer_backs_off = 179_917_771_400_957;
+    let seeds = [
+        slow_node_is_denied_a_stream,
+        put_is_queued_when_its_proposer_backs_off,
+    ]
+    .into_iter()
+    .chain(0..40);
     hold(
         seeds.map(|seed| (seed, Profile::LINEARIZABLE_DEGRADED)),
         &sometimes,
