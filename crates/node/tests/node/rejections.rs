@@ -50,6 +50,34 @@ fn requests_with_another_layout_version_are_rejected() {
     assert_eq!(sent, Message::Response(RequestId(5), rejected));
 }
 
+/// Rejects the write in flight to `primary`, and completes the exchange of layouts.
+fn reject_with_layout_mismatch(c: &mut Cluster, primary: usize) {
+    let request = c.hold(|e| is_merge(e) && e.to == primary).remove(0);
+    let Message::Replica(id, ..) = request.message else {
+        panic!("not a replica request");
+    };
+    let version = c.layout.version();
+    let reply = ReplicaReply::Rejected(Rejection::LayoutMismatch { version });
+    c.inject_reply(primary, request.from, id, reply);
+    c.settle_without(is_merge);
+}
+
+#[test]
+fn repeated_layout_mismatches_delay_only_the_retries_to_that_primary() {
+    let (mut c, [coordinator, delayed, other], _) = with_roles(Cluster::of(3));
+    let caller = c.submit(coordinator, put(KEY, "v").with(w(2)));
+    c.settle_without(is_merge);
+    for _ in 0..4 {
+        reject_with_layout_mismatch(&mut c, delayed);
+    }
+    assert_eq!(c.recipients(is_merge), [other]);
+
+    reject_with_layout_mismatch(&mut c, other);
+    // No time passes, so the retry timer does not fire.
+    c.settle();
+    assert!(c.is_written(caller));
+}
+
 #[test]
 fn a_forwarded_request_is_not_forwarded_again() {
     let mut c = Cluster::of(4);
