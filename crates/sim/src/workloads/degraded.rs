@@ -74,7 +74,7 @@ pub(crate) struct RecoveryWorkload {
     /// The node that neither sends nor reads the health fields that version 0.2 lacks.
     old_node: Option<usize>,
     duel_failures: u32,
-    /// How often a proposer had backed off from a duel when each request was sent, by its key.
+    /// The number of proposer backoffs when each request was sent, by its key.
     backoffs_before: BTreeMap<String, u64>,
     rival_has_lock: bool,
     has_ended: bool,
@@ -179,7 +179,7 @@ impl RecoveryWorkload {
     }
 }
 
-/// How often a proposer has backed off from a duel.
+/// Returns the number of proposer backoffs in the cluster.
 fn backoffs(world: &World) -> u64 {
     let count = world.stats.events.get(&NodeEvent::ProposerBackedOff);
     count.copied().unwrap_or(0)
@@ -246,10 +246,11 @@ impl Workload for RecoveryWorkload {
             }
             // A proposer that loses a duel fails the writes in its log. If it backs off, it also
             // rejects those that it had queued.
-            let has_lost_duel = match response {
+            let has_lost_duel = match &response {
                 Response::QuorumTimeout(_) => true,
-                Response::Rejected(Rejection::Recovering(_)) => {
-                    backoffs(world) > self.backoffs_before[&sent.key]
+                Response::Rejected(Rejection::Recovering(reason)) => {
+                    reason == "key owner is unreachable"
+                        && backoffs(world) > self.backoffs_before[&sent.key]
                 }
                 _ => false,
             };
