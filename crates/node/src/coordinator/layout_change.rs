@@ -181,8 +181,8 @@ impl Coordinator {
         }
     }
 
-    /// Retries the requests that a node rejected for a layout mismatch, except for writes that
-    /// have used their immediate attempts on it. A timer retries those.
+    /// Retries the requests that a node rejected for a layout mismatch. Writes that have exhausted
+    /// their immediate attempts are retried by `Timer::Resend` instead.
     pub(crate) fn retry_after_layout_mismatch(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {

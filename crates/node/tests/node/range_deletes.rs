@@ -193,7 +193,7 @@ fn cluster_whose_cleanups_delay_a_layout() -> Cluster {
 
 #[test]
 fn writes_wait_while_a_cleanup_delays_the_next_layout() {
-    // Hints cannot meet these quorums. Coordinators of both layouts get some of the keys.
+    // Hints cannot meet these quorums. The keys have coordinators on both layout versions.
     for options in [Options::default().pw(2), w(3).sloppy(false)] {
         let mut c = cluster_whose_cleanups_delay_a_layout();
         let write = |i| put(&format!("new-{i}"), "v").with(options);

@@ -13,11 +13,11 @@ use crate::coordinator::write::messages::send_to_primary;
 use crate::coordinator::write::sloppy::needs_hint;
 use crate::coordinator::{ATTEMPTS_MAX, Coordinator, Timer};
 
-/// The retry delay for a write to a replica that is bootstrapping, or still has other layouts.
+/// The retry delay for a write to a replica that is bootstrapping or reports a layout mismatch.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
-/// How often a write is sent to a primary with other layouts before further attempts are delayed.
-/// An exchange of layouts does not end the mismatch while either node must finish a cleanup before
-/// it accepts the newer layout.
+/// The number of attempts without a delay, per primary that reports a layout mismatch. A node
+/// accepts a newer layout only after its cleanup, so exchanging layouts may not resolve the
+/// mismatch.
 pub(crate) const IMMEDIATE_ATTEMPTS_MAX: u32 = 4;
 
 impl Coordinator {
