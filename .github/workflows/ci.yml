@@ -75,13 +75,3 @@ jobs:
       - run: cargo doc --workspace --no-deps --locked
         env:
           RUSTDOCFLAGS: -D warnings
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v5
-      - uses: ./.github/actions/prepare
-        with:
-          # `rust-version` in Cargo.toml.
-          rust: "1.89"
-      - run: cargo check --workspace --all-targets --locked

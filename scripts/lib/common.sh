@@ -4,7 +4,7 @@
 # What the quickstart and the fast tests call must work with the bash 3.2 and BSD tools of macOS.
 
 # The oldest Rust that builds the workspace. Keep it equal to `rust-version` in Cargo.toml.
-readonly rust_minor_min=89
+readonly rust_minor_min=100
 
 # Relative paths in the caller's arguments are relative to this folder.
 readonly caller_dir=$PWD
@@ -224,7 +224,7 @@ show_build_progress() {
     local start=$SECONDS parts
     while sleep 60 &>/dev/null && kill -0 $$ 2>/dev/null; do
         # The unity build of scripts/cxx leaves all objects empty but one per part.
-        parts=$(find "$1"/build/librocksdb-sys-* -name '*.o' -size +100k -newer "$1/.started" \
+        parts=$(find "$1"/build/librocksdb-sys -name '*.o' -size +100k -newer "$1/.started" \
             2>/dev/null | grep -c .) || parts=
         note "$(((SECONDS - start) / 60)) min elapsed${parts:+; RocksDB: $parts of 9 parts compiled}"
     done

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 
-/// Returns the path of the `quorate` binary, which lies beside the tests.
+/// Returns the path of the `quorate` binary of the tests' build profile.
 ///
 /// Cargo builds it before the process tests. Benchmarks need
 /// `cargo build --release -p quorate-cli` first.
@@ -21,13 +21,11 @@ pub fn quorate() -> &'static Path {
             return other.into();
         }
         let own = std::env::current_exe().expect("the path of this test");
-        let dir = own.parent().expect("the directory of this test");
-        // The test runs from target/debug/deps/TEST-HASH or target/debug/examples/PROGRAM.
-        let profile = if dir.ends_with("deps") || dir.ends_with("examples") {
-            dir.parent().expect("the directory of the build profile")
-        } else {
-            dir
-        };
+        // Tests run from below target/debug/build, and examples from target/debug/examples.
+        let profile = own
+            .ancestors()
+            .find(|dir| dir.join("build").is_dir())
+            .expect("the directory of the build profile");
         let binary = profile.join("quorate");
         assert!(
             binary.exists(),

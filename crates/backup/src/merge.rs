@@ -62,6 +62,10 @@ impl RunReader {
 
     /// Opens the next file once the current one is exhausted. On failure, returns the file's
     /// metadata together with the error.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the only caller handles it at once"
+    )]
     async fn open_next_file_if_needed(
         &mut self,
         repository: &Repository,

@@ -33,7 +33,7 @@ impl RetryBudget {
         // The budget is normally full. Skipping the write then avoids contention with other threads
         // that read the counter.
         if self.left.load(Relaxed) < self.max {
-            let _ = self.left.fetch_update(Relaxed, Relaxed, |balance| {
+            let _ = self.left.try_update(Relaxed, Relaxed, |balance| {
                 Some((balance + self.percent).min(self.max))
             });
         }
@@ -42,7 +42,7 @@ impl RetryBudget {
     /// Debits the cost of one extra request. Returns `false` if the budget is exhausted.
     pub(crate) fn try_spend(&self) -> bool {
         self.left
-            .fetch_update(Relaxed, Relaxed, |balance| balance.checked_sub(COST))
+            .try_update(Relaxed, Relaxed, |balance| balance.checked_sub(COST))
             .is_ok()
     }
 }

@@ -62,17 +62,14 @@ fn every_pair_of_replicas_is_compared_in_each_interval() {
     };
     let mut c = Cluster::starting(4, limits);
     c.quietly(|c| c.run_in_steps(SECOND, MS));
-    for at in 0..4 {
-        let oldest = c.nodes[at].maintenance_status().oldest;
+    for node in &mut c.nodes {
+        let oldest = node.maintenance_status().oldest;
         assert!(oldest.is_some_and(|o| !o.never), "they have met");
     }
     // The waits are random, so a round may take half as long again.
     c.quietly(|c| c.run_in_steps(5 * interval, MS));
-    for at in 0..4 {
-        let oldest = c.nodes[at]
-            .maintenance_status()
-            .oldest
-            .expect("it has peers");
+    for (at, node) in c.nodes.iter_mut().enumerate() {
+        let oldest = node.maintenance_status().oldest.expect("it has peers");
         assert!(oldest.seconds <= 3, "n{at}: {oldest:?}");
     }
 }

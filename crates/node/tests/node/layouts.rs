@@ -71,8 +71,8 @@ fn a_bootstrapping_node_reports_no_lost_state() {
     c.store(0, put(KEY, "v").with(w(2)));
     c.apply(0, layout_of(2, 1..6, &[]));
     assert!((0..6).any(|at| c.nodes[at].inspect().incomplete_vnodes() > 0));
-    for at in 0..6 {
-        assert_eq!(c.nodes[at].maintenance_status().recovering, 0, "n{at}");
+    for (at, node) in c.nodes.iter_mut().enumerate() {
+        assert_eq!(node.maintenance_status().recovering, 0, "n{at}");
     }
 }
 

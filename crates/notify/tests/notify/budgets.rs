@@ -32,7 +32,7 @@ impl Budget for Client {
     fn admit(&self) -> bool {
         let order = Ordering::Relaxed;
         let take = |left: usize| left.checked_sub(1);
-        self.requests.fetch_update(order, order, take).is_ok()
+        self.requests.try_update(order, order, take).is_ok()
     }
 
     fn charge(&self, bytes: usize) {

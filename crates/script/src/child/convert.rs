@@ -34,8 +34,8 @@ pub(super) fn reply_to_lua(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Re
         Reply::Error(error) => create_single_field_table(lua, "err", error.to_string()),
         Reply::Map(elements) if is_resp3 => {
             let map = lua.create_table()?;
-            for pair in elements.chunks_exact(2) {
-                map.raw_set(convert(&pair[0])?, convert(&pair[1])?)?;
+            for [field, value] in elements.as_chunks().0 {
+                map.raw_set(convert(field)?, convert(value)?)?;
             }
             create_single_field_table(lua, "map", map)
         }
