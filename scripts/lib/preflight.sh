@@ -36,12 +36,10 @@ find_obstacles() {
     fi
 }
 
-# A new installation of Python or Node.js may be too old as well, so this comes after it.
-check_versions() {
+# A new installation of Python may be too old as well, so this comes after it.
+check_python() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
         skip "needs Python 3.11 or newer" redis http-api examples
-    node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null ||
-        skip "needs Node.js 18 or newer" redis http-api console
 }
 
 install_missing() {
@@ -53,7 +51,6 @@ install_missing() {
     if will_run rust; then has qemu-x86_64 || missing+=(qemu-user); fi
     if will_run small-disk; then has ip /usr/sbin/ip || missing+=(iproute2); fi
     if will_run lint; then has micromamba shellcheck || missing+=(shellcheck); fi
-    if will_run redis http-api console; then has npm || missing+=(nodejs npm); fi
     if will_run http-api; then java --version &>/dev/null || missing+=(default-jre-headless); fi
     if will_run console; then
         has "${CHROMIUM:-chromium}" chromium-browser google-chrome || missing+=(chromium)
@@ -84,8 +81,22 @@ install_nextest() {
     fi
 }
 
+# The Node.js of most distributions is too old.
+install_nodejs() {
+    will_run redis http-api console || return 0
+    if has npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'; then
+        return
+    elif has micromamba; then
+        install_programs "$target/nodejs" nodejs=26
+        PATH=$target/nodejs/bin:$PATH
+    else
+        skip "needs Node.js 26 or newer, or micromamba" redis http-api console
+    fi
+}
+
 say "Checking prerequisites"
 find_obstacles
 install_missing
 install_nextest
-check_versions
+install_nodejs
+check_python

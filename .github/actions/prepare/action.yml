@@ -1,22 +1,18 @@
 name: Prepare
 description: Installs the compilers and micromamba, and restores the compiler cache.
 
-inputs:
-  rust:
-    description: The version of Rust. It is fixed, because a newer clippy may have new warnings.
-    default: "1.95"
-
 runs:
   using: composite
   steps:
+    # This is `rust-version` in Cargo.toml. A newer clippy may have new warnings.
     - shell: bash
       run: |
-        rustup toolchain install ${{ inputs.rust }} --profile default
-        rustup default ${{ inputs.rust }}
+        rustup toolchain install 1.100 --profile default
+        rustup default 1.100
         source scripts/lib/common.sh
         need_packages
 
-    # The checks install actionlint, Valkey and Kubernetes with micromamba.
+    # The checks install actionlint, Node.js, Valkey and Kubernetes with micromamba.
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
