@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::{Bucket, Client, ClientConfig, Context, Quorum};
 use quorate_tests::Cluster;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;

@@ -8,7 +8,7 @@ use quorate_sim::history::{Operation, Outcome};
 use quorate_tests::checker::{BOUND, StopOnDrop};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
 use quorate_tests::{Cluster, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// Long enough for a slow machine to start a cluster, and to renew the certificates in the last

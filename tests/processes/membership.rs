@@ -10,7 +10,7 @@ use quorate_tests::changes::{apply, is_done, stage};
 use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency, count};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
 use quorate_tests::{Cluster, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 const CLIENTS: usize = 6;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_tests::checker::{BOUND, StopOnDrop};
 use quorate_tests::{Cluster, http, wait_until};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 const SENDERS: [u16; 2] = [1, 2];
 const RECEIVER: u16 = 3;

@@ -10,7 +10,7 @@ use quorate_crdt::redis::KeyCommand;
 use quorate_protocol::{Action, Change, Get, KeyResponse, KeyWrite, Options, Request, Write};
 use quorate_tests::{Cluster, RedisClient};
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use crate::common::start_redis;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, http, wait_until};
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 /// The timeout for each condition, also on a busy machine.

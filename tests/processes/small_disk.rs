@@ -4,7 +4,7 @@ use std::process::Command;
 
 use quorate_tests::changes::{apply, is_done};
 use quorate_tests::{Cluster, START_MAX, http, run, wait_until};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// Mounts a volume of the size `$1` at `$2`, and runs the other arguments as a command. Only this

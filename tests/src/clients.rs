@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::history::{Condition, Kind, Operation, Outcome};
 use quorate_sim::sessions::Session;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value as Json;

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::distr::Alphanumeric;
 
 use crate::binary::run;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorate_benches::client::{Batch, bulk_load, with_bucket};
 use quorate_benches::process::{average_us, cpu_time, own_cpu_time};
 use quorate_client::{Context, Quorum};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::nodes::BenchCluster;

@@ -9,7 +9,7 @@ use hyper::{Request, StatusCode};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate_client::Context;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use tokio::time::{sleep, timeout};
 
 use crate::protobuf::{bytes_field, bytes_of, number_field, number_of};

@@ -19,7 +19,7 @@ use object_store::path::Path;
 use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt as _};
 use quorate_client::Client;
 use quorate_testing::Cluster;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use crate::manifest::{COMPLETE, DATA, DELETED, UNFINISHED};

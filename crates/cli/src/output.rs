@@ -186,7 +186,7 @@ impl Table {
 pub(crate) fn table(headings: &[&str]) -> Table {
     let mut table = comfy_table::Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled)
         .set_header(headings);
     for column in table.column_iter_mut() {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, EnsureBucketRequest, Error, Kind, Quorum};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
 use crate::http;
@@ -271,7 +271,7 @@ pub(crate) fn start_lag_probe(
         format!("{}-{}", from.name(), to.name()),
     );
     tokio::spawn(async move {
-        for beat in 1_u64.. {
+        for beat in 1..=u64::MAX {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let open = shop.open.read().await;
             let sent = Instant::now();

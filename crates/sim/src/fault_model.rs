@@ -1,6 +1,6 @@
 //! The fault model of a simulation run: kinds of faults, and their rates.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use crate::profile::Profile;

@@ -2,7 +2,7 @@
 //! open.
 
 use quorate_protocol::RequestId;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 /// How long a transport probes a connection that has an unanswered request.

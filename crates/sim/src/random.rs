@@ -2,9 +2,10 @@
 //! do not use it.
 
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::rc::Rc;
 
-use rand::{RngCore, SeedableRng};
+use rand::{SeedableRng, TryRng};
 use rand_chacha::ChaCha12Rng;
 
 /// Returns the independent random stream with this number, derived from `seed`.
@@ -24,16 +25,18 @@ impl SharedRng {
     }
 }
 
-impl RngCore for SharedRng {
-    fn next_u32(&mut self) -> u32 {
-        self.0.borrow_mut().next_u32()
+impl TryRng for SharedRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        self.0.borrow_mut().try_next_u32()
     }
 
-    fn next_u64(&mut self) -> u64 {
-        self.0.borrow_mut().next_u64()
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        self.0.borrow_mut().try_next_u64()
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        self.0.borrow_mut().fill_bytes(bytes);
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        self.0.borrow_mut().try_fill_bytes(bytes)
     }
 }

@@ -1,7 +1,7 @@
 //! Assigns simulated nodes to regions and machines.
 
 use quorate_ring::{NodeId, NodeSpec};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use crate::profile::Profile;

@@ -14,7 +14,7 @@ use quorate_protocol::{Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::CommitEvent;
 use quorate_storage::memory::MemoryDisk;
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::oneshot;
 
 /// How often each node receives host stats, which include the wall-clock time.

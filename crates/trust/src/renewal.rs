@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use quorate_protocol::{Backoff, CertificateValidity};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::Endpoint;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

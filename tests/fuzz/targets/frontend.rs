@@ -19,7 +19,7 @@ use quorate_protocol::{Header, Request, Response};
 use quorate_redis::{Command, ExecutionMode};
 use quorate_testing::Cluster;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};

@@ -40,7 +40,7 @@ use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
 use quorate_tests::nemesis::{Fault, Nemesis};
 use quorate_tests::network::{Link, Network};
 use quorate_tests::{Cluster, free_address, http, network, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value as Json;
 

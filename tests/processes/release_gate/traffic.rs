@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::checker::BOUND;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, http, is_ok, wait_until};
-use rand::RngCore;
+use rand::Rng;
 
 /// Starts a cluster of several regions, whose nodes have these environment variables.
 fn start(regions: &str, nodes: u16, link: Link, variables: &[(&str, &str)]) -> (Cluster, Network) {

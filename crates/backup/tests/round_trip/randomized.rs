@@ -18,7 +18,7 @@ use quorate_protocol::{
     VALUE_BYTES_MAX, Value, Write,
 };
 use quorate_testing::Cluster;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{back_up, client_of, repository, restore_online};

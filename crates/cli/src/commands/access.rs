@@ -6,7 +6,7 @@ use clap::Subcommand;
 use quorate_access::{ACCESS_KEY, AccessTable, BucketPattern, Credential, Grant, Role};
 use quorate_client::{Client, Context};
 use quorate_protocol::{CLUSTER_BUCKET, Quorum};
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde_json::json;
 
 use super::revoke::RevokeArgs;

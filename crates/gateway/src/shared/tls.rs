@@ -48,6 +48,7 @@ impl ServerTls {
             certificate,
             key,
         )?)));
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| error.to_string())?

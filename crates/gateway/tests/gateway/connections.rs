@@ -508,6 +508,7 @@ async fn an_http2_client_that_holds_back_responses_is_disconnected() {
 
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let mut config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use quorate_merkle::Range;
 use quorate_protocol::{KeyRecord, MaintenanceRequest, RepairSummary, RootRequest, VnodeId};
 use quorate_ring::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::anti_entropy::catch_up::RegionCatchUpState;
 use crate::anti_entropy::exchange::{Exchange, ExchangePhase, Permit};

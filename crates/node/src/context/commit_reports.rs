@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quorate_protocol::{CommitReport, HealthReport, MaintenanceRequest, Suspicion};
 use quorate_ring::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;

@@ -33,7 +33,7 @@ use quorate_protocol::{
     VnodeTombstones,
 };
 use quorate_ring::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;

@@ -11,7 +11,7 @@ use quorate_protocol::{
     ReplicaReply, ReplicaRequest, Request, RequestId,
 };
 use quorate_ring::NodeId;
-use rand::RngCore;
+use rand::Rng;
 
 use crate::api::{Event, Input};
 use crate::cluster::layouts::LayoutView;

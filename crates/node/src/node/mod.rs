@@ -33,7 +33,7 @@ mod status;
 use quorate_protocol::{LIST_KEYS_DEFAULT, Rejection, ReplicaReply, Request};
 use quorate_ring::Layout;
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use crate::anti_entropy::AntiEntropy;

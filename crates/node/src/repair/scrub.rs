@@ -19,7 +19,7 @@ use quorate_causal::Record;
 use quorate_merkle::Range;
 use quorate_protocol::{KeyRecord, Rejection, VnodeId};
 use quorate_storage::PrefetchTarget;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;

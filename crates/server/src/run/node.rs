@@ -18,7 +18,7 @@ use quorate_protocol::{
 use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, TransportSettings};
 use quorate_trust::{CertificateManager, CertificatePaths};
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;

@@ -11,7 +11,7 @@ use quorate_node::max_feature_level;
 use quorate_report::group_in_order;
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, check_reachable};
-use rand::RngCore;
+use rand::Rng;
 use serde::Serialize;
 
 use super::files::{
@@ -304,7 +304,7 @@ fn check_no_cluster(dir: &Path, configs: &BTreeMap<&str, Vec<&NodeSpec>>) -> Res
     }
 }
 
-fn new_secret(rng: &mut impl RngCore) -> String {
+fn new_secret(rng: &mut impl Rng) -> String {
     let mut secret = [0; 32];
     rng.fill_bytes(&mut secret);
     let digits: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -2,7 +2,7 @@
 //! failures. The operator also lists layouts and buckets, and requests repairs.
 
 use quorate_protocol::{ClusterStatus, RepairRequest, Request, Response};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};

@@ -3,7 +3,7 @@
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::Quorum;
 use quorate_ring::Layout;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use crate::clients::{BUCKET, GROUP_BY};

@@ -11,7 +11,7 @@ use quorate_protocol::{
     KeyResponse, KeyWrite, ListRequest, LiveValue, NewValue, Options, PropertyChanges, Rejection,
     Request, Response, Value, Write,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha12Rng;
 

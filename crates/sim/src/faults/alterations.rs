@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{Keyspace, Layout, NodeSpec, Partition, Replication, ReplicationChange};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::clients::NOMINAL_N;
@@ -89,7 +89,7 @@ fn draw_replication(world: &mut World, nodes: &[NodeSpec]) -> Replication {
     let names_regions = world.profile.linearizable || world.rng.random_bool(0.7);
     if names_regions {
         let count = world.rng.random_range(1..=regions.len());
-        let chosen = regions.choose_multiple(&mut world.rng, count);
+        let chosen = regions.sample(&mut world.rng, count);
         regions = chosen.cloned().collect();
     }
     let home = regions.choose(&mut world.rng).cloned();

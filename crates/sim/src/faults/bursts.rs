@@ -2,7 +2,7 @@
 //! nodes. Then times the random faults to coincide with request bursts, so that they interrupt
 //! Paxos rounds.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::random::RandomFaults;
 use crate::fault_model::FaultModel;

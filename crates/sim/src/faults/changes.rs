@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{ApplyLayoutRequest, Request};
 use quorate_ring::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::alterations::draw_alterations;
@@ -101,10 +101,7 @@ impl LayoutChangeFault {
                         .filter(|i| !world.cluster.gone.contains(i))
                         .collect();
                     let count = world.rng.random_range(3..=all.len());
-                    members = all
-                        .choose_multiple(&mut world.rng, count)
-                        .map(|i| (*i, 1))
-                        .collect();
+                    members = all.sample(&mut world.rng, count).map(|i| (*i, 1)).collect();
                     "many at once"
                 }
                 (0, Some(joiner), _) => {

@@ -3,7 +3,7 @@
 
 use quorate_node::Input;
 use quorate_protocol::Message;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use crate::fault_model::FAULT_US_MAX;

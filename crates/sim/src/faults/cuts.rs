@@ -1,6 +1,6 @@
 //! Repeatedly cuts one link or crashes a minority, so that a connected majority always remains.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{SCRIPT_START_US, is_ready_for_operator};
 use crate::random::SharedRng;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_storage::Family;
 use quorate_storage::memory::MemoryDisk;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::fault_model::{FAULT_US_MAX, FaultKind};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use Degradation::{CutLink, FastClock, FullDisk, HangingSyncs, Slow, SlowLink};
 use quorate_ring::{Keyspace, Layout, NodeSpec, Partition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

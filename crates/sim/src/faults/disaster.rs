@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{ApplyLayoutRequest, Request};
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::clients::BUCKET;
@@ -46,10 +46,7 @@ pub(crate) fn destroy_random_nodes(world: &mut World) -> bool {
     }
     let count = world.rng.random_range(2..=count_max);
     let members: Vec<usize> = members.into_iter().collect();
-    let gone: BTreeSet<usize> = members
-        .choose_multiple(&mut world.rng, count)
-        .copied()
-        .collect();
+    let gone: BTreeSet<usize> = members.sample(&mut world.rng, count).copied().collect();
     let survivors: Vec<usize> = (0..world.cluster.hosts.len())
         .filter(|i| !gone.contains(i))
         .collect();

@@ -1,6 +1,6 @@
 //! Isolates one node for longer than counters retain their operation ids.
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::focus::{ID_EXPIRY_US, ISOLATED_NODE};
 use crate::world::World;

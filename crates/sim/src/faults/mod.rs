@@ -20,7 +20,7 @@ pub(crate) mod wrong_clock;
 pub(crate) mod wrong_region;
 
 use quorate_protocol::Request;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::losses::DataLossEvent;
 use crate::world::World;

@@ -3,7 +3,7 @@
 use quorate_node::{DataLossCause, Input};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::Family;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::data_loss::{

@@ -1,7 +1,7 @@
 //! Rolling restarts with graceful shutdown, for the `restarts` profile. While a node restarts, no
 //! Redis command at any other node may fail.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::is_ready_for_operator;
 use crate::world::World;

@@ -16,7 +16,7 @@ use quorate_node::{
 };
 use quorate_protocol::{ApplyLayoutRequest, BucketEntry, BucketKind, Rejection, Request, Response};
 use quorate_ring::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::completion::finish_change;
 use crate::profile::Mutant;

@@ -3,7 +3,7 @@
 //! Other faults follow one at a time, because a correction needs a peer's clock sample after each
 //! step, and two after a restart.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::SCRIPT_START_US;
 use crate::world::World;

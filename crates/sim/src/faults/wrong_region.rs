@@ -1,6 +1,6 @@
 //! The clocks of a whole region jump, and the region is cut off (rule R10).
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{JUMPS_MS, pick_random_region};
 use crate::world::World;

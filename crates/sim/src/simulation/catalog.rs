@@ -1,6 +1,6 @@
 //! Selects the workloads and faults of each profile. Changing their order changes a run's trace.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use crate::checkers::operation_ids::OperationIdChecker;

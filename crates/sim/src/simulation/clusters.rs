@@ -1,6 +1,6 @@
 //! Draws the shape of the cluster, for the profiles in which it varies by seed.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::mixed;
 use crate::faults::lifecycle;

@@ -1,7 +1,7 @@
 //! Measures the steady-state load per node, to show how it grows with the cluster.
 
 use quorate_protocol::{Action, KeyWrite, Options, Response, Value};
-use rand::Rng;
+use rand::RngExt;
 
 use super::Simulation;
 use crate::requests::write_one;

@@ -3,7 +3,7 @@
 //! Each run takes the cluster of `changes`, `alterations` or `linearizable`. The first two run the
 //! workloads of `short`. Rolling upgrades, wiped disks and slow links are drawn independently.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::clusters;
 use crate::fault_model::{FaultKind, FaultModel, SLOW_RECORDS_US};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_node::{FEATURE_LEVELS, Limits, max_feature_level};
 use quorate_ring::{ClusterId, Layout, LayoutSpec};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use super::{clusters, mixed};

@@ -12,7 +12,7 @@ use quorate_protocol::{
     BucketAction, BucketDescription, BucketEntry, BucketRequest, Header, Message, PropertyChanges,
     ReplicaReply, ReplicaRequest, Request, RequestId, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::Log;

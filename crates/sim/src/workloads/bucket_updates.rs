@@ -4,7 +4,7 @@
 //! If the last update of a property is acknowledged, it must be in effect after convergence.
 
 use quorate_protocol::{BucketAction, BucketEntry, BucketRequest, PropertyChanges, Request};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::Log;

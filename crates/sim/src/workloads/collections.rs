@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_crdt::redis::Reply;
 use quorate_protocol::{BucketKind, Get, KeyResponse, Options, Quorum, Request, Response};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::CREATE_US;

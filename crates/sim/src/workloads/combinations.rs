@@ -9,7 +9,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, Condition, ExpirySpec, Get, KeyWrite, ListRequest, NewValue,
     Options, PropertyChanges, Quorum, Request, Value, Write,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

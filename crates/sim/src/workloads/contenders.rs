@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{Action, Condition, KeyWrite, Options, Rejection, Response, Value};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::creations::list_all_keys;

@@ -11,7 +11,7 @@ use quorate_protocol::{
     Action, BucketAction, BucketKind, BucketRequest, KeyWrite, ListRequest, NewValue, Options,
     PropertyChanges, Quorum, Request, Response, SupersededGenerations, Value, is_redis_database,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

@@ -16,7 +16,7 @@ use quorate_protocol::{
     LockOperation, LockOutcome, MaintenanceRequest, Message, NewValue, Options, PropertyChanges,
     Rejection, ReplicaRequest, Request, Response, Value,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::Log;

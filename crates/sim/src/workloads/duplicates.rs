@@ -7,7 +7,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, KeyContent, KeyResponse, KeyWrite, Options, Quorum, Rejection,
     Request, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use crate::random::stream;

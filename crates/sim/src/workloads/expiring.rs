@@ -17,7 +17,7 @@ use quorate_protocol::{
     Action, BucketId, BucketKind, Change, ExpirySpec, KeyContent, KeyResponse, KeyWrite, Message,
     NewValue, Options, Quorum, ReplicaRequest, Request, Response, decode_value,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};

@@ -6,7 +6,7 @@ use quorate_crdt::Operation;
 use quorate_protocol::{
     Action, BucketKind, ExpirySpec, KeyContent, KeyResponse, KeyWrite, Options, Request, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use crate::clients::YEARS_MS;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorate_node::{Caller, WorkClass};
 use quorate_protocol::{Action, Header, KeyWrite, Options, Response, Value};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::profile::Profile;
 use crate::requests::write_one;

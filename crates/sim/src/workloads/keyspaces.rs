@@ -14,7 +14,7 @@ use quorate_protocol::{
     Principal, PropertyChanges, Quorum, Request, Response, Value,
 };
 use quorate_ring::{Replication, ReplicationChange};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

@@ -16,7 +16,7 @@ use quorate_protocol::{
     KeyWrite, Options, PropertyChanges, Quorum, Request, Response, Value,
 };
 use quorate_ring::Layout;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

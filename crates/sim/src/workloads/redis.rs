@@ -30,7 +30,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Message,
     Options, Quorum, Rejection, ReplicaRequest, Request, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};

@@ -14,7 +14,7 @@ use quorate_protocol::{
     Request, Response, Value,
 };
 use quorate_ring::Layout;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::creations::list_all_keys;

@@ -10,7 +10,7 @@ use quorate_crdt::Operation;
 use quorate_crdt::redis::Reply;
 use quorate_node::Caller;
 use quorate_protocol::{BucketKind, Get, KeyResponse, Options, Quorum, Request, Response, Write};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::redis::{build_key_write, command};

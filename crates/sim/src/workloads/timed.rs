@@ -12,7 +12,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, ExpirySpec, Get, KeyContent, KeyResponse, KeyWrite, NewValue,
     Options, Quorum, Rejection, Request, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};

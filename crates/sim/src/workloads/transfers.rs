@@ -17,7 +17,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Options,
     Request, Response, Write,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::CREATE_US;

@@ -6,7 +6,7 @@ use quorate_node::{DataLossCause, FEATURE_LEVELS, FeatureLevels, Node};
 use quorate_notify::{BACKLOG_BYTES_DEFAULT, BacklogTable};
 use quorate_ring::NodeId;
 use quorate_storage::memory::MemoryDisk;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use rand_chacha::ChaCha12Rng;
 
 use super::events::Event;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_node::{HostStats, Input, Node, Output, RequestLogConfig, Time};
 use quorate_ring::NodeId;
 use quorate_storage::{CommitEvent, CommitSeq, DurableWatermark};
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use super::actors::Observation;
 use super::capacity::input_cpu_cost;

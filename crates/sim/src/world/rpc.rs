@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_node::{AdmissionDecision, Caller, Input, Output, RequestCost, Time};
 use quorate_protocol::{Flow, Get, Header, Quorum, Rejection, Request, Response};
-use rand::Rng;
+use rand::RngExt;
 
 use super::actors::{ActorRegistry, Observation};
 use super::capacity::{ITERATION_US, WORK_US};

@@ -3,7 +3,7 @@
 use quorate_node::Input;
 use quorate_protocol::{MaintenanceReply, Message, ReplicaReply, ReplicaRequest};
 use quorate_ring::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::actors::{ActorRegistry, Observation};
 use super::events::Event;

@@ -8,7 +8,7 @@ use std::{io, thread};
 
 use quorate_client::{Error, RejectionKind};
 use quorate_tests::{RedisClient, wait_until};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, wait_until};
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 

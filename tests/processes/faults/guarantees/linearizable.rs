@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_tests::{Cluster, http};
-use rand::Rng as _;
+use rand::RngExt as _;
 use stateright::semantics::{ConsistencyTester as _, LinearizabilityTester, SequentialSpec};
 
 use super::NODES;

@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::checker::StopOnDrop;
 use quorate_tests::nemesis::Nemesis;
 use quorate_tests::{Cluster, free_address, network, wait_until};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use self::clients::{Client, Endpoints};

@@ -18,7 +18,7 @@ use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, free_address, http, wait_until};
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::nemesis::Nemesis;
 use quorate_tests::network::{Link, Network};
 use quorate_tests::{Cluster, Process, wait_until};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{Bucket, Context, Error};
 use rand::distr::weighted::WeightedIndex;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use super::args::{BenchArgs, OperationMix, YcsbWorkload};
 
@@ -180,7 +180,7 @@ fn key_name(number: u64) -> String {
 fn random_request_kind(
     workload: Option<YcsbWorkload>,
     mix: OperationMix,
-    rng: &mut impl Rng,
+    rng: &mut impl RngExt,
 ) -> RequestKind {
     let (write, writes, gets) = match workload {
         None => (RequestKind::Put, mix.put, mix.get),

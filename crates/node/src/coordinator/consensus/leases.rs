@@ -106,7 +106,7 @@ impl LeaseTable {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha12Rng;
 
     use super::*;

@@ -13,7 +13,7 @@ use quorate_protocol::{
     Ballot, ConsensusRequest, Phase, Rejection, ReplicaReply, RequestId, Response, VnodeId,
 };
 use quorate_ring::NodeId;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::api::Event;
 use crate::context::NodeContext;

@@ -11,7 +11,7 @@ pub(crate) mod rollback;
 
 use bytes::Bytes;
 use quorate_storage::{CommitEvent, CommitSeq, DiskSpace, FeatureLevel, Storage, StorageError};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::replica::disk::commits::CommitTracker;
 use crate::replica::disk::reserve::DiskReserve;
@@ -37,7 +37,7 @@ impl<W> Disk<W> {
     pub(super) fn new(
         storage: Box<dyn Storage>,
         backlog_bytes_max: usize,
-        rng: &mut impl RngCore,
+        rng: &mut impl Rng,
     ) -> Result<Self, StorageError> {
         Ok(Disk {
             rollback: RollbackDetector::load(&*storage, rng)?,

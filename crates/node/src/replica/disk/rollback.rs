@@ -26,7 +26,7 @@ use std::time::Duration;
 use quorate_protocol::{CommitReport, LifecycleState};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, Storage, StorageError};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::replica::disk::Disk;
 use crate::replica::rows::meta::{self, PeerCommitState};
@@ -82,7 +82,7 @@ pub(crate) struct RollbackDetector {
 impl RollbackDetector {
     pub(super) fn load(
         storage: &dyn Storage,
-        rng: &mut impl RngCore,
+        rng: &mut impl Rng,
     ) -> Result<RollbackDetector, StorageError> {
         let commits = meta::last_commit(storage)?;
         let losses = meta::losses(storage)?;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
 use quorate_crdt::{Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, WriteContext};
 use quorate_protocol::{Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::permissions::Permission;
 use crate::replica::Replica;

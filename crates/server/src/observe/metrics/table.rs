@@ -243,7 +243,7 @@ fn encode(distribution: &Distribution, factor: f64, mut encoder: MetricEncoder<'
         .buckets()
         .map(|(bound, count)| {
             (
-                bound.map_or(f64::MAX, |bound| scale_bound(bound, factor)),
+                bound.map_or(f64::INFINITY, |bound| scale_bound(bound, factor)),
                 count,
             )
         })

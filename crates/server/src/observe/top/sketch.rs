@@ -81,7 +81,7 @@ impl<T: Hash + Eq> FrequentItems<T> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

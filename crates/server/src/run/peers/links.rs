@@ -17,7 +17,7 @@ use quorate_transport::{
     Acceptor, Connection, DialError, DiscoveryError, Endpoint, ExpectedPeer, Identity, Receiver,
     Sender,
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};

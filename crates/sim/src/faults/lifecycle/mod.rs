@@ -13,7 +13,7 @@ mod plans;
 
 use quorate_protocol::{ApplyLayoutRequest, Rejection, Request, Response};
 use quorate_ring::{Layout, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

@@ -205,10 +205,7 @@ impl Planner {
         let has_all = self.rng.random_bool(0.6);
         if !has_all {
             let count = self.rng.random_range(1..=regions.len());
-            regions = regions
-                .choose_multiple(&mut self.rng, count)
-                .cloned()
-                .collect();
+            regions = regions.sample(&mut self.rng, count).cloned().collect();
         }
         let home = regions.choose(&mut self.rng).cloned();
         let n = self.rng.random_range(1..=3);
@@ -226,10 +223,7 @@ impl Planner {
     pub(super) fn draw_disaster(&mut self, world: &mut World, newest: &Layout, disks: &DiskFaults) {
         let members = layout_members(newest);
         let count = self.rng.random_range(1..=members.len());
-        let lost: BTreeSet<_> = members
-            .choose_multiple(&mut self.rng, count)
-            .copied()
-            .collect();
+        let lost: BTreeSet<_> = members.sample(&mut self.rng, count).copied().collect();
         let mut survivors = newest.nodes().to_vec();
         survivors.retain(|node| !lost.contains(&(node.id.0 as usize)));
         let is_intact = |spec: &NodeSpec| {

@@ -15,7 +15,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, Condition, KeyContent, KeyResponse, KeyWrite, ListRequest, Options,
     Quorum, Rejection, Request, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use self::mix::CrdtMix;

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::{
     BucketId, BucketKind, Consistency, Message, PropertyChanges, ReplicaRequest, Request, Response,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use self::checker::{Op, Status};
 pub(crate) use self::locks::LockWorkload;

@@ -14,7 +14,7 @@ use quorate_node::{Caller, Overwrite};
 use quorate_protocol::{
     Condition, Header, KeyResponse, KeyWrite, Request, Response, SessionResponse,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use self::durability::DurabilityChecker;
 use self::envelopes::{unwrap_explanation, unwrap_session};

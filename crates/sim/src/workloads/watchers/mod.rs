@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use quorate_notify::{Event as WatchEvent, Target};
 use quorate_protocol::{KeyResponse, ListRequest, Quorum, Request, Response};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 

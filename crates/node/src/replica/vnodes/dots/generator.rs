@@ -2,7 +2,7 @@
 //! R1).
 
 use quorate_causal::{Actor, Dot, IntervalSet, Record};
-use rand::RngCore;
+use rand::Rng;
 
 /// The role in which a node writes to a vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub(crate) struct DotGenerator {
 
 impl DotGenerator {
     /// Allocates the next dot.
-    pub(crate) fn next_dot(&mut self, rng: &mut impl RngCore) -> Dot {
+    pub(crate) fn next_dot(&mut self, rng: &mut impl Rng) -> Dot {
         let actor = *self.actor.get_or_insert_with(|| {
             Actor((u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64()))
         });

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, VnodeId};
 use quorate_ring::{KeyspaceId, Partition};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
