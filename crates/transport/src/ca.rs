@@ -218,6 +218,11 @@ pub struct IssuedCertificate {
     pub key_pem: String,
 }
 
+/// Generates a P-256 key. With rcgen's default, P-384, handshakes take much more CPU time.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// A private key that is awaiting its certificate. The key never leaves its owner.
 pub struct PendingKey {
     pair: KeyPair,
@@ -231,7 +236,7 @@ impl PendingKey {
     ///
     /// [`CaError::Generate`].
     pub fn generate() -> Result<Self, CaError> {
-        let pair = KeyPair::generate()?;
+        let pair = generate_key()?;
         // The signing request contains no subject name, because the CA knows who sent it.
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -280,7 +285,7 @@ impl CertificateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate_pem = params.self_signed(&key)?.pem();
         Ok(CertificateAuthority {
             settings: CaSettings::new(cluster, false),

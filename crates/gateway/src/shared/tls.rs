@@ -5,25 +5,32 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::ServerConfig;
-use rustls::crypto::ring;
+use rustls::crypto::SupportedKxGroup;
+use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// The ALPN protocols, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [HTTP_2, b"http/1.1"];
 const HTTP_2: &[u8] = b"h2";
 
+/// The key exchange groups for which common clients send a key share in their first message.
+static FAST_GROUPS: [&dyn SupportedKxGroup; 2] = [kx_group::X25519, kx_group::SECP256R1];
+
 /// A TLS 1.3 server configuration, whose certificate and key are loaded from files.
 pub struct ServerTls {
     certificate: PathBuf,
     key: PathBuf,
     current: Arc<CurrentCertificate>,
-    acceptor: TlsAcceptor,
+    config: Arc<ServerConfig>,
+    /// For clients that support none of [`FAST_GROUPS`]. rustls prefers P-384 wherever it is
+    /// enabled, which would cost most clients a round trip and more CPU time.
+    p384_config: Arc<ServerConfig>,
 }
 
 /// The certificate in use.
@@ -48,18 +55,14 @@ impl ServerTls {
             certificate,
             key,
         )?)));
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-        let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| error.to_string())?
-            .with_no_client_auth()
-            .with_cert_resolver(Arc::clone(&current) as _);
-        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+        let config = build_config(&current, &FAST_GROUPS)?;
+        let p384_config = build_config(&current, &[kx_group::SECP384R1])?;
         Ok(ServerTls {
             certificate: certificate.to_owned(),
             key: key.to_owned(),
             current,
-            acceptor: Arc::new(config).into(),
+            config,
+            p384_config,
         })
     }
 
@@ -85,8 +88,34 @@ impl ServerTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.acceptor.accept(stream).await
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let offered = handshake.client_hello().named_groups().unwrap_or_default();
+        let has_fast_group = FAST_GROUPS
+            .iter()
+            .any(|group| offered.contains(&group.name()));
+        let config = if has_fast_group {
+            &self.config
+        } else {
+            &self.p384_config
+        };
+        handshake.into_stream(Arc::clone(config)).await
     }
+}
+
+fn build_config(
+    current: &Arc<CurrentCertificate>,
+    groups: &[&'static dyn SupportedKxGroup],
+) -> Result<Arc<ServerConfig>, String> {
+    #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+    let mut provider = ring::default_provider();
+    provider.kx_groups = groups.to_vec();
+    let mut config = ServerConfig::builder_with_provider(provider.into())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| error.to_string())?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::clone(current) as _);
+    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+    Ok(Arc::new(config))
 }
 
 /// Whether the client has chosen HTTP/2.

@@ -487,6 +487,43 @@ async fn a_client_that_does_not_read_its_response_is_disconnected() {
     assert_eq!(server.traffic.open(), 0);
 }
 
+#[tokio::test]
+async fn tls_uses_the_key_share_that_the_client_sends_first() {
+    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
+
+    let dir = tempfile::tempdir().unwrap();
+    let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let certificate = dir.path().join("c.pem");
+    let key = dir.path().join("c.key");
+    std::fs::write(&certificate, issued.cert.pem()).unwrap();
+    std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+    let tls = ServerTls::load(&certificate, &key).unwrap();
+    let server = Server::with_tls(Limits::default(), Some(Arc::new(tls))).await;
+    let mut roots = RootCertStore::empty();
+    roots.add(issued.cert.into()).unwrap();
+
+    for groups in [
+        vec![X25519, SECP256R1, SECP384R1],
+        vec![SECP256R1, SECP384R1],
+        vec![SECP384R1],
+    ] {
+        #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+        let mut provider = ring::default_provider();
+        provider.kx_groups = groups.clone();
+        let config = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots.clone())
+            .with_no_client_auth();
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect("localhost".try_into().unwrap(), server.connect().await)
+            .await
+            .unwrap();
+        let negotiated = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+        assert_eq!(negotiated.name(), groups[0].name());
+    }
+}
+
 /// A client can hold back single responses of an HTTP/2 connection. The node then has nothing to
 /// write.
 #[tokio::test]
@@ -508,7 +545,7 @@ async fn an_http2_client_that_holds_back_responses_is_disconnected() {
 
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
+    #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
     let mut config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()

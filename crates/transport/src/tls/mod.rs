@@ -110,8 +110,9 @@ fn provider() -> Arc<CryptoProvider> {
         cipher_suite::TLS13_AES_256_GCM_SHA384,
         cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
-    // Prefer X25519, because its handshake takes far less CPU time than P-384's.
-    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    // A rustls server prefers P-384 regardless of the order. That would cost far more CPU time, and
+    // a round trip, because diallers send a key share only for X25519.
+    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     Arc::new(provider)
 }
 
@@ -158,5 +159,40 @@ pub(crate) fn build_dial_config(
         config: quinn::ClientConfig::new(Arc::new(config)),
         server_name: expected.server_name(credentials.name().cluster),
         presented,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConnection, HandshakeKind, RootCertStore, ServerConnection};
+
+    use super::*;
+
+    #[test]
+    fn a_dialler_of_version_0_2_needs_no_extra_round_trip() {
+        let old_provider = CryptoProvider {
+            kx_groups: vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1],
+            ..CryptoProvider::clone(&provider())
+        };
+        let config = rustls::ClientConfig::builder_with_provider(old_provider.into())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
+        let mut client = ClientConnection::new(config.into(), "node".try_into().unwrap()).unwrap();
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).unwrap();
+
+        let issued = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
+        let config = rustls::ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![issued.cert.into()], issued.signing_key.into())
+            .unwrap();
+        let mut server = ServerConnection::new(config.into()).unwrap();
+        server.read_tls(&mut &hello[..]).unwrap();
+        server.process_new_packets().unwrap();
+        assert_eq!(server.handshake_kind(), Some(HandshakeKind::Full));
     }
 }

@@ -10,6 +10,16 @@ use quorate_transport::{
 use crate::common::{CLUSTER, DAY, client, forge, hours, node_name};
 
 #[test]
+fn generated_keys_use_p256() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
+    authority.save(dir.path()).unwrap();
+    let pem = fs::read_to_string(dir.path().join("ca.key")).unwrap();
+    let key = rcgen::KeyPair::from_pem(&pem).unwrap();
+    assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+}
+
+#[test]
 fn a_ca_is_saved_loaded_and_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("ca");
