@@ -16,7 +16,11 @@ const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-st
 
 /// Adds a value's content type and user metadata. [`MISSING_META`] counts the omitted entries.
 pub(super) fn insert_metadata(value: &Value, headers: &mut HeaderMap) {
-    let content_type = value.content_type.as_deref().map(HeaderValue::from_str);
+    // `HeaderValue::from_str` would reject all but ASCII.
+    let content_type = value
+        .content_type
+        .as_deref()
+        .map(|text| HeaderValue::from_bytes(text.as_bytes()));
     headers.insert(
         CONTENT_TYPE,
         match content_type {
@@ -48,5 +52,25 @@ pub(super) fn insert_expires(headers: &mut HeaderMap, expires_ms: Option<u64>) {
     let text = expires_ms.map(|ms| HeaderValue::from_str(&format_timestamp(ms)));
     if let Some(Ok(text)) = text {
         headers.insert(EXPIRES, text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_content_type_with_non_ascii_characters_is_sent_unchanged() {
+        let content_type = "text/plain; name=\"é\"";
+        let value = Value {
+            data: Bytes::new(),
+            content_type: Some(content_type.to_owned()),
+            meta: Vec::new(),
+        };
+        let mut headers = HeaderMap::new();
+        insert_metadata(&value, &mut headers);
+        assert_eq!(headers[CONTENT_TYPE].as_bytes(), content_type.as_bytes());
     }
 }
