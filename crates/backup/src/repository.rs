@@ -67,7 +67,7 @@ impl Repository {
             None => {
                 let url = Url::parse(destination).map_err(|error| invalid(error.to_string()))?;
                 // Only the first provider installation in a process succeeds, so ignore the error.
-                #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
+                #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
                 let _ = rustls::crypto::ring::default_provider().install_default();
                 let endpoint = std::env::var("AWS_ENDPOINT_URL").unwrap_or_default();
                 let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");
@@ -78,9 +78,13 @@ impl Repository {
                         redact_location(&endpoint)
                     )));
                 }
-                let settings = std::env::vars()
+                let variables = std::env::vars()
                     .filter(|(name, _)| is_storage_variable(name))
                     .map(|(name, value)| (name.to_lowercase(), value));
+                // Files are deleted one at a time, and services that emulate Google Cloud Storage
+                // may lack its batch endpoint.
+                let defaults = [("google_disable_bulk_delete".to_owned(), "true".to_owned())];
+                let settings = defaults.into_iter().chain(variables);
                 let (store, path) =
                     object_store::parse_url_opts(&url, settings).map_err(|error| {
                         // The error message quotes the URL, which may contain secrets.
