@@ -45,6 +45,13 @@ fn disable_huge_pages() {
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
+/// Makes the allocator release free memory after a second. By default it waits four seconds, and
+/// keeps all ranges that are smaller than a huge page.
+fn release_memory_promptly() {
+    mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
+}
+
 /// A leaderless key-value store: run nodes, manage clusters, read and write data.
 #[derive(Parser)]
 #[command(
@@ -201,6 +208,7 @@ fn run() -> Result<(), Failure> {
     }
     if is_service {
         disable_huge_pages();
+        release_memory_promptly();
     }
     let result = cli.command.run(cli.output, filter);
     quorate_access::audit::flush();
