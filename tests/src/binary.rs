@@ -21,7 +21,8 @@ pub fn quorate() -> &'static Path {
             return other.into();
         }
         let own = std::env::current_exe().expect("the path of this test");
-        // Tests run from below target/debug/build, and examples from target/debug/examples.
+        // Tests run from below target/debug/build, and examples from target/debug/examples. So
+        // the profile's directory is the nearest one that contains `build`.
         let profile = own
             .ancestors()
             .find(|dir| dir.join("build").is_dir())

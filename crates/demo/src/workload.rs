@@ -271,7 +271,9 @@ pub(crate) fn start_lag_probe(
         format!("{}-{}", from.name(), to.name()),
     );
     tokio::spawn(async move {
-        for beat in 1..=u64::MAX {
+        let mut beat = 0_u64;
+        loop {
+            beat += 1;
             tokio::time::sleep(PROBE_INTERVAL).await;
             let open = shop.open.read().await;
             let sent = Instant::now();

@@ -4,7 +4,7 @@ use quorate_protocol::{
     BucketAction, BucketKind, BucketRequest, Header, KeyWrite, Options, PropertyChanges, Quorum,
     Request, Write,
 };
-use rand::RngExt;
+use rand::{Rng, RngExt};
 
 use crate::clients::TIMEOUT_MS_MAX;
 
@@ -39,7 +39,7 @@ pub(crate) fn read_options(r: Quorum) -> Options {
     }
 }
 
-pub(crate) fn draw_timeout_ms(rng: &mut impl RngExt) -> u32 {
+pub(crate) fn draw_timeout_ms(rng: &mut impl Rng) -> u32 {
     rng.random_range(200..TIMEOUT_MS_MAX)
 }
 

@@ -180,7 +180,7 @@ fn key_name(number: u64) -> String {
 fn random_request_kind(
     workload: Option<YcsbWorkload>,
     mix: OperationMix,
-    rng: &mut impl RngExt,
+    rng: &mut impl Rng,
 ) -> RequestKind {
     let (write, writes, gets) = match workload {
         None => (RequestKind::Put, mix.put, mix.get),

@@ -15,7 +15,7 @@ use quorate_causal::Digest;
 use quorate_merkle::{Range, Tree, leaf, position};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, Storage, StorageError};
-use rand::RngExt;
+use rand::{Rng, RngExt};
 
 use crate::cluster::buckets::is_internal_bucket;
 use crate::replica::disk::Disk;
@@ -255,7 +255,7 @@ impl Vnodes {
     pub(in crate::replica) fn store_hashes<W>(
         &mut self,
         disk: &mut Disk<W>,
-        rng: &mut impl RngExt,
+        rng: &mut impl Rng,
         vnodes: &[VnodeId],
     ) {
         if disk.disk_failure().is_some() || disk.is_full() {
