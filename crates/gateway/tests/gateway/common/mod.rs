@@ -503,7 +503,7 @@ impl TestGateway {
     ) -> Reply {
         let mut request = HttpRequest::builder().method(method).uri(path);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         // These routes take JSON.
         let takes_json = method == "POST" || !path.contains("/keys/");
