@@ -25,11 +25,14 @@ find_obstacles() {
     grep -qs ' lo$' /proc/net/if_inet6 || skip "needs IPv6" ipv6
     # Debian 12 has no packages of these programs.
     has micromamba || skip "needs micromamba" \
-        lint/actionlint redis/valkey cross kubernetes dependencies advisories
+        lint/actionlint redis/valkey kubernetes dependencies advisories
     has micromamba || [ -x "${LLVM_PROFDATA:-$(rustup_profdata)}" ] ||
         skip "needs micromamba or rustup's llvm-tools" package install clients kubernetes
     if will_run valkey-suite && ! scripts/checks/valkey-suite --fetch; then
         skip "needs Valkey's source: set VALKEY_SOURCE" valkey-suite
+    fi
+    if will_run cross && ! scripts/checks/cross --fetch; then
+        skip "needs rustup's targets for ARM64" cross
     fi
     if will_run advisories && ! scripts/checks/dependencies --fetch; then
         skip "needs the RustSec database: set RUSTSEC_SOURCE" advisories
