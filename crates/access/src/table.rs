@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_protocol::{Rejection, Request, Revocations};
+use quorate_protocol::{Rejection, Request, Revocations, format_timestamp_s};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -158,8 +157,6 @@ impl AuthError {
 
 impl fmt::Display for AuthError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time =
-            |s: &u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*s));
         match self {
             AuthError::NotLoaded => {
                 f.write_str("credentials not yet loaded on this node; see /readyz")
@@ -167,8 +164,12 @@ impl fmt::Display for AuthError {
             AuthError::NodeRemoved => f.write_str("node was removed from the cluster"),
             AuthError::Unknown => f.write_str("unknown credential; see `quorate access list`"),
             AuthError::Revoked(name, 0) => write!(f, "'{name}' was revoked"),
-            AuthError::Revoked(name, at) => write!(f, "'{name}' was revoked at {}", time(at)),
-            AuthError::Expired(name, at) => write!(f, "'{name}' expired at {}", time(at)),
+            AuthError::Revoked(name, at) => {
+                write!(f, "'{name}' was revoked at {}", format_timestamp_s(*at))
+            }
+            AuthError::Expired(name, at) => {
+                write!(f, "'{name}' expired at {}", format_timestamp_s(*at))
+            }
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_protocol::{
-    Condition, ExpirySpec, Options, Quorum, TIMEOUT_MAX, TtlError, parse_duration,
+    Condition, ExpirySpec, Options, Quorum, TIMEOUT_MAX, TtlError, format_duration, parse_duration,
 };
 
 use crate::failure::Failure;
@@ -270,7 +270,7 @@ pub(crate) fn request_timeout(text: &str) -> Result<Duration, String> {
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
         return Err(format!(
             "request timeout must be greater than 0 and at most {}",
-            humantime::format_duration(TIMEOUT_MAX)
+            format_duration(TIMEOUT_MAX)
         ));
     }
     Ok(timeout)

@@ -1,14 +1,10 @@
 //! The validity of a certificate, for its renewal and for the status of a node.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-
-/// The last second of the year 9999, which is the latest time that RFC 3339 can express.
-const YEAR_9999_S: u64 = 253_402_300_799;
+use crate::timestamp::format_timestamp_s;
 
 /// How long before a CA's expiry the warning starts. A rotation involves every node and client, so
 /// this is twice the warning period for a certificate. The alert `QuorateCaExpiring` uses the same
@@ -41,7 +37,7 @@ impl CertificateValidity {
     /// Formats the certificate's expiry time as RFC 3339 in UTC.
     #[must_use]
     pub fn format_expiry(&self) -> String {
-        rfc3339(self.until_s)
+        format_timestamp_s(self.until_s)
     }
 
     /// Whether the CA should be rotated at time `now_s`, because it expires soon or has expired.
@@ -59,11 +55,6 @@ impl CertificateValidity {
     /// Formats the CA's expiry time as RFC 3339 in UTC.
     #[must_use]
     pub fn format_ca_expiry(&self) -> String {
-        rfc3339(self.ca_until_s)
+        format_timestamp_s(self.ca_until_s)
     }
-}
-
-fn rfc3339(time_s: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_secs(time_s.min(YEAR_9999_S));
-    humantime::format_rfc3339_seconds(time).to_string()
 }

@@ -17,6 +17,7 @@ mod certificates;
 mod codec;
 mod consensus;
 mod coverage;
+mod duration;
 mod error_details;
 mod expiry;
 mod explanation;
@@ -49,6 +50,7 @@ mod request;
 mod response;
 mod retry;
 mod revocations;
+mod timestamp;
 mod top;
 mod trace;
 mod value;
@@ -75,13 +77,15 @@ pub use consensus::{
     AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, ProposalVersion, Vote,
 };
 pub use coverage::{KeyspaceCoverage, last_region_message};
+pub use duration::{
+    DurationError, format_duration, format_seconds, parse_duration, parse_duration_with_units,
+};
 pub use error_details::{
     BlockedChange, BucketMismatch, BucketRequirement, ChangeBlocker, MissingBucketCause,
     MissingResource, with_hint,
 };
 pub use expiry::{
-    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, format_seconds,
-    format_timestamp, format_ttl, parse_duration, parse_timestamp,
+    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, format_ttl,
 };
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
@@ -149,6 +153,7 @@ pub use response::{
     SessionResponse,
 };
 pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
+pub use timestamp::{format_system_time, format_timestamp, format_timestamp_s, parse_timestamp};
 pub use top::{
     RequestCounts, TOP_DURATION_MAX, TOP_ENTRIES_MAX, TopBucket, TopCredential, TopKey, TopRequest,
     TopSample,

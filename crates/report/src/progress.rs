@@ -1,9 +1,8 @@
 //! The progress of a rebalance, for the command line and the gateway.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use quorate_protocol::{ClusterStatus, LayoutChange, NodeLayoutStatus};
+use quorate_protocol::{ClusterStatus, LayoutChange, NodeLayoutStatus, format_seconds};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -270,8 +269,7 @@ impl LayoutProgress {
                 };
                 let remaining = match self.remaining_seconds {
                     Some(seconds) if waits.is_empty() && seconds > 1 => {
-                        let remaining = humantime::format_duration(Duration::from_secs(seconds));
-                        format!(", about {remaining} left")
+                        format!(", about {} left", format_seconds(seconds))
                     }
                     _ => String::new(),
                 };

@@ -16,6 +16,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use quorate_protocol::parse_duration_with_units;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -130,7 +131,7 @@ impl CaSettings {
             let (key, value) = line.split_once('=').unwrap_or_default();
             match (key.trim(), value.trim()) {
                 ("cluster", id) => cluster = u128::from_str_radix(id, 16).ok(),
-                ("lifetime", time) => lifetime = humantime::parse_duration(time).ok(),
+                ("lifetime", time) => lifetime = parse_duration_with_units(time).ok(),
                 ("external", flag) => is_external = flag.parse::<bool>().ok(),
                 _ => {
                     return Err(unusable_file_error(

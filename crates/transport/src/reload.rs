@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use quorate_protocol::format_system_time;
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -70,7 +71,7 @@ impl Reloader {
                 self.poll(&endpoint).await;
                 let validity = endpoint.credentials().validity();
                 if validity.is_due() && reminded_for.replace(validity) != Some(validity) {
-                    let until = humantime::format_rfc3339_seconds(validity.until);
+                    let until = format_system_time(validity.until);
                     tracing::warn!(%until, "client certificate is due for renewal");
                 }
             }

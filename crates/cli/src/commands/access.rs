@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use quorate_access::{ACCESS_KEY, AccessTable, BucketPattern, Credential, Grant, Role};
 use quorate_client::{Client, Context};
-use quorate_protocol::{CLUSTER_BUCKET, Quorum};
+use quorate_protocol::{CLUSTER_BUCKET, Quorum, format_timestamp_s};
 use rand::Rng as _;
 use serde_json::json;
 
@@ -153,9 +153,9 @@ impl ListArgs {
 
 fn credential_row(credential: &Credential, now_s: u64) -> [String; 6] {
     let Grant { roles, buckets } = &credential.grant;
-    let expires = credential.expires_s.map_or("never".to_owned(), |s| {
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(s)).to_string()
-    });
+    let expires = credential
+        .expires_s
+        .map_or("never".to_owned(), format_timestamp_s);
     let state = match (credential.revoked_s, credential.check_valid(now_s)) {
         (Some(_), _) => "revoked",
         (None, Err(_)) => "expired",

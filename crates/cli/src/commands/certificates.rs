@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use quorate_access::{AccessTable, OPERATOR};
 use quorate_client::Pem;
-use quorate_protocol::{CertificateValidity, Revocations};
+use quorate_protocol::{CertificateValidity, Revocations, format_system_time};
 use quorate_report::{Warning, WarningCode};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::Membership;
@@ -239,7 +239,7 @@ fn print_expiry(files: &CertificatePaths, authority: &CertificateAuthority) -> R
         return Ok(());
     }
     let new = Certificate::read(&files.certificate).map_err(Failure::new)?;
-    let until = humantime::format_rfc3339_seconds(new.validity.until);
+    let until = format_system_time(new.validity.until);
     output::line(&format!("The certificate expires at {until}."))
 }
 
@@ -253,7 +253,7 @@ fn warn_if_lifetime_is_capped(authority: &CertificateAuthority, lifetime: Durati
         output::remark(&format!(
             "Certificate validity capped at the CA's expiry, {}. Renewals cannot extend it; \
              rotate the CA before then.",
-            humantime::format_rfc3339_seconds(expiry)
+            format_system_time(expiry)
         ));
     }
 }

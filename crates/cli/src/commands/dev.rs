@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_client::internal::local::{self, LocalCluster};
 use quorate_client::{Client, ClientConfig};
+use quorate_protocol::{format_duration, parse_duration_with_units};
 use quorate_server::{DevCluster, DevNode, DevOptions, LogFormat, REDIS_PORT, RegionLatency};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -89,7 +90,7 @@ fn parse_latency(text: &str) -> Result<RegionLatency, String> {
         Some(([one.into(), other.into()], delay))
     });
     let (between, delay) = parts.ok_or("expected REGION:REGION=LATENCY, such as eu:us=45ms")?;
-    let delay = humantime::parse_duration(delay).map_err(|error| {
+    let delay = parse_duration_with_units(delay).map_err(|error| {
         format!("invalid duration '{delay}': {error}; expected a value such as 45ms")
     })?;
     Ok(RegionLatency { between, delay })
@@ -265,7 +266,7 @@ fn latency_text(cluster: &DevCluster) -> String {
         .distances()
         .iter()
         .map(|RegionLatency { between, delay }| {
-            let delay = humantime::format_duration(*delay);
+            let delay = format_duration(*delay);
             format!("{}-{} {delay}", between[0], between[1])
         })
         .collect();

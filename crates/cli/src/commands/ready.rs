@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_client::internal::NodeDescription;
 use quorate_client::{Client, ClientConfig, Error};
+use quorate_protocol::format_duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -78,7 +79,7 @@ impl ReadyArgs {
                 Err(failure) => failure,
             };
             if Instant::now() + PAUSE >= deadline {
-                let within = humantime::format_duration(self.timeout);
+                let within = format_duration(self.timeout);
                 output::remark(&format!("not ready within {within}"));
                 return Err(last_failure);
             }

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::{
-    MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, format_seconds,
+    MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, format_seconds, format_system_time,
 };
 use quorate_report::{
     MachineMap, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
@@ -130,7 +130,7 @@ impl StatusArgs {
                 if is_terminal {
                     output::bytes(CLEAR_SCREEN)?;
                 }
-                let now = humantime::format_rfc3339_seconds(SystemTime::now());
+                let now = format_system_time(SystemTime::now());
                 output::lines(&format!("Status at {now}\n"))?;
             }
             match (result, format) {
@@ -456,9 +456,7 @@ fn member_row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     };
     let state = match report.iter().map(|report| report.uptime_s).min() {
         Some(uptime_s) if first.reason.is_none() => {
-            let since =
-                humantime::format_duration(Duration::from_secs(round_to_largest_unit(uptime_s)));
-            format!("up {}", since.to_string().replace(' ', ""))
+            format!("up {}", format_seconds(round_to_largest_unit(uptime_s)))
         }
         _ => first.state.display_name().to_owned(),
     };
@@ -569,10 +567,8 @@ fn repair_status(report: &[&ReportedStatus]) -> String {
         None => "-".to_owned(),
         Some(oldest) if oldest.never => "not yet".to_owned(),
         Some(oldest) => {
-            let ago = humantime::format_duration(Duration::from_secs(round_to_largest_unit(
-                oldest.seconds,
-            )));
-            format!("{} ago", ago.to_string().replace(' ', ""))
+            let age = format_seconds(round_to_largest_unit(oldest.seconds));
+            format!("{age} ago")
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_backup::RetentionPolicy;
 use quorate_gossip::ADDRESS_BYTES_MAX;
+use quorate_protocol::parse_duration_with_units;
 use quorate_transport::check_reachable;
 
 use super::sources::Setting;
@@ -160,10 +161,7 @@ pub(super) fn collector(setting: &Setting) -> Result<String, String> {
 
 /// Parses a duration. Returns `None` for zero.
 pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
-    if setting.text == "0" {
-        return Ok(None);
-    }
-    match humantime::parse_duration(&setting.text) {
+    match parse_duration_with_units(&setting.text) {
         Ok(duration) => Ok((!duration.is_zero()).then_some(duration)),
         Err(_) => Err("expected a duration, such as 250ms, 2s, 1h30m or 0".to_owned()),
     }

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_protocol::parse_duration_with_units;
+
 use super::key::{Key, Scope, ValueKind};
 use super::machine::check_access_settings;
 use super::{ConfigError, KEYS, NodeConfig, SettingSource};
@@ -135,7 +137,7 @@ fn test_interval(env: &[(String, String)]) -> Result<Option<Duration>, ConfigErr
         return Ok(None);
     };
     let setting = Setting::new(named, text, &SettingSource::Environment);
-    let interval = humantime::parse_duration(text);
+    let interval = parse_duration_with_units(text);
     interval
         .map(Some)
         .map_err(|_| setting.invalid_value("expected a duration, such as 2s"))
@@ -427,7 +429,7 @@ mod tests {
             .iter()
             .find(|key| key.name == "http_idle_timeout")
             .unwrap();
-        let idle = humantime::parse_duration(idle.default.unwrap()).unwrap();
+        let idle = parse_duration_with_units(idle.default.unwrap()).unwrap();
         assert_eq!(idle, http.idle_max);
         for key in KEYS {
             let variable = format!("QUORATE_{}", key.name.to_uppercase());

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_protocol::format_system_time;
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::pem::PemObject;
@@ -474,17 +475,16 @@ fn check_dates(certificate: &CertificateDer<'_>, file: &str) -> Result<Validity,
             reason: format!("malformed certificate ({error})"),
         })?;
     let now = SystemTime::now();
-    let format_time = |at| humantime::format_rfc3339_seconds(at).to_string();
     if now > until {
         return Err(CredentialsError::Expired {
             file: file.to_owned(),
-            until: format_time(until),
+            until: format_system_time(until),
         });
     }
     if now < from {
         return Err(CredentialsError::NotYetValid {
             file: file.to_owned(),
-            from: format_time(from),
+            from: format_system_time(from),
         });
     }
     Ok(Validity::from_dates(from, until))

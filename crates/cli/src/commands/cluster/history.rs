@@ -1,9 +1,8 @@
 //! `quorate cluster history`
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_protocol::{LayoutHistoryEntry, NamedKeyspace};
+use quorate_protocol::{LayoutHistoryEntry, NamedKeyspace, format_timestamp_s};
 use quorate_report::MachineMap;
 use quorate_ring::{NodeId, NodeSpec};
 use serde_json::json;
@@ -81,10 +80,7 @@ impl HistoryArgs {
 fn format_since(seconds: u64) -> String {
     match seconds {
         0 => "-".to_owned(),
-        seconds => {
-            let time = UNIX_EPOCH + Duration::from_secs(seconds);
-            humantime::format_rfc3339_seconds(time).to_string()
-        }
+        seconds => format_timestamp_s(seconds),
     }
 }
 

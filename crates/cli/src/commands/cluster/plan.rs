@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
-use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace};
+use quorate_protocol::{
+    ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace, format_seconds,
+};
 use quorate_report::{
     HostMap, LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order,
     is_loopback, required_machine_warning,
@@ -563,7 +564,7 @@ impl StagedPlan {
             "\n{} partition replicas to move, about {} (at least {} at the current rate limits).",
             self.effect.partitions_moved,
             human_bytes(self.effect.bytes_moved),
-            humantime::format_duration(Duration::from_secs(self.effect.seconds.max(1)))
+            format_seconds(self.effect.seconds.max(1))
         ))?;
         if !is_grouped {
             output::warnings(&self.warnings)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody};
 use axum::http::HeaderMap;
 use bytes::{Bytes, BytesMut};
-use quorate_protocol::Rejection;
+use quorate_protocol::{Rejection, format_duration};
 use tokio::time::{Instant, timeout_at};
 
 use super::decompression::BodyReader;
@@ -185,7 +185,7 @@ fn body_timeout_problem(received: usize, limits: &Limits) -> Problem {
         format!(
             "request body timeout: received {received} bytes in {} (minimum {} bytes per \
              second); the write was not applied.",
-            humantime::format_duration(limits.rate_window),
+            format_duration(limits.rate_window),
             limits.bytes_per_second_min
         ),
     )

@@ -5,7 +5,7 @@
 
 use quorate_protocol::{
     ExpirySpec, KEY_BYTES_MAX, LIST_VALUE_BYTES_MAX, Options, QUORUM_COUNT_MAX, Quorum,
-    TIMEOUT_MAX, TtlError, parse_duration,
+    TIMEOUT_MAX, TtlError, format_duration, parse_duration,
 };
 use thiserror::Error;
 
@@ -570,7 +570,7 @@ impl<'a> ParamValue<'a> {
             return Err(self.invalid_argument("must be greater than 0"));
         }
         if u128::from(ms) > TIMEOUT_MAX.as_millis() {
-            let longest = humantime::format_duration(TIMEOUT_MAX);
+            let longest = format_duration(TIMEOUT_MAX);
             return Err(self.invalid_argument(format!("must be at most {longest}")));
         }
         Ok(ms)
