@@ -159,6 +159,7 @@ fn a_key_is_put_read_resolved_and_deleted() {
         .call()
         .expect("a response");
     assert_eq!(response.body_mut().read_to_vec().expect("a body"), bytes);
+    let _ = cli(&["ready", "--timeout", &u64::MAX.to_string()]).expect(0);
     let ready = cli(&["ready", "-o", "json"]).expect(0).json();
     assert_eq!(
         (&ready["nodes"], &ready["layout_version"]),

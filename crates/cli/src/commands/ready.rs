@@ -6,7 +6,7 @@ use quorate_client::internal::NodeDescription;
 use quorate_client::{Client, ClientConfig, Error};
 use quorate_protocol::format_duration;
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::failure::Failure;
 use crate::options::{ClusterArgs, duration};
@@ -61,12 +61,14 @@ impl ReadyArgs {
     /// Polls until a node is ready or the timeout expires. Reloads the configuration on each
     /// attempt, because the cluster's files may not exist yet.
     async fn wait_until_ready(&self) -> Result<NodeDescription, Failure> {
-        let deadline = Instant::now() + self.timeout;
-        // Keep the previous error, because the deadline may cut the final attempt short.
+        // A deadline could overflow, because the timeout has no upper limit.
+        let started = Instant::now();
+        let remaining = || self.timeout.saturating_sub(started.elapsed());
+        // Keep the previous error, because the timeout may cut the final attempt short.
         let mut last_failure = Failure::new("no node responded");
         loop {
             last_failure = match self.cluster.load() {
-                Ok(config) => match timeout_at(deadline, probe_once(config)).await {
+                Ok(config) => match timeout(remaining(), probe_once(config)).await {
                     Ok(Ok(described)) => {
                         let Some(reason) = &described.not_ready else {
                             return Ok(described);
@@ -78,7 +80,7 @@ impl ReadyArgs {
                 },
                 Err(failure) => failure,
             };
-            if Instant::now() + PAUSE >= deadline {
+            if remaining() <= PAUSE {
                 let within = format_duration(self.timeout);
                 output::remark(&format!("not ready within {within}"));
                 return Err(last_failure);
