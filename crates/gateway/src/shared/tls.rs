@@ -4,13 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use rustls::ServerConfig;
 use rustls::crypto::SupportedKxGroup;
 use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{NamedGroup, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -28,8 +28,8 @@ pub struct ServerTls {
     key: PathBuf,
     current: Arc<CurrentCertificate>,
     config: Arc<ServerConfig>,
-    /// For clients that support none of [`FAST_GROUPS`]. rustls prefers P-384 wherever it is
-    /// enabled, which would cost most clients a round trip and more CPU time.
+    /// For clients that prefer P-384. rustls chooses that group wherever it is enabled, which would
+    /// cost all other clients a round trip and more CPU time.
     p384_config: Arc<ServerConfig>,
 }
 
@@ -90,15 +90,22 @@ impl ServerTls {
     {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let offered = handshake.client_hello().named_groups().unwrap_or_default();
-        let has_fast_group = FAST_GROUPS
-            .iter()
-            .any(|group| offered.contains(&group.name()));
-        let config = if has_fast_group {
-            &self.config
-        } else {
-            &self.p384_config
-        };
+        let config = self.select_config(offered);
         handshake.into_stream(Arc::clone(config)).await
+    }
+
+    /// Returns the configuration for the first supported group in the client's list. Clients send a
+    /// key share for that group, so any other one would cost a round trip.
+    fn select_config(&self, offered: &[NamedGroup]) -> &Arc<ServerConfig> {
+        for &name in offered {
+            if FAST_GROUPS.iter().any(|group| group.name() == name) {
+                return &self.config;
+            }
+            if name == NamedGroup::secp384r1 {
+                return &self.p384_config;
+            }
+        }
+        &self.config
     }
 }
 
@@ -106,7 +113,7 @@ fn build_config(
     current: &Arc<CurrentCertificate>,
     groups: &[&'static dyn SupportedKxGroup],
 ) -> Result<Arc<ServerConfig>, String> {
-    #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+    #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
     let mut provider = ring::default_provider();
     provider.kx_groups = groups.to_vec();
     let mut config = ServerConfig::builder_with_provider(provider.into())

@@ -505,9 +505,10 @@ async fn tls_uses_the_key_share_that_the_client_sends_first() {
     for groups in [
         vec![X25519, SECP256R1, SECP384R1],
         vec![SECP256R1, SECP384R1],
+        vec![SECP384R1, X25519],
         vec![SECP384R1],
     ] {
-        #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+        #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
         let mut provider = ring::default_provider();
         provider.kx_groups = groups.clone();
         let config = ClientConfig::builder_with_provider(provider.into())
@@ -545,7 +546,7 @@ async fn an_http2_client_that_holds_back_responses_is_disconnected() {
 
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
-    #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+    #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
     let mut config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()
