@@ -67,7 +67,7 @@ impl Repository {
             None => {
                 let url = Url::parse(destination).map_err(|error| invalid(error.to_string()))?;
                 // Only the first provider installation in a process succeeds, so ignore the error.
-                #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+                #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
                 let _ = rustls::crypto::ring::default_provider().install_default();
                 let endpoint = std::env::var("AWS_ENDPOINT_URL").unwrap_or_default();
                 let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");

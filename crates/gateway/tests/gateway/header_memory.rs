@@ -75,7 +75,7 @@ impl Server {
         let tls = ServerTls::load(&certificate, &key).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(issued.cert.der().clone()).unwrap();
-        #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+        #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
         let mut config = ClientConfig::builder_with_provider(ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()

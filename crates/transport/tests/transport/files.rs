@@ -14,9 +14,12 @@ fn generated_keys_use_p256() {
     let dir = tempfile::tempdir().unwrap();
     let authority = CertificateAuthority::create(CLUSTER).unwrap();
     authority.save(dir.path()).unwrap();
-    let pem = fs::read_to_string(dir.path().join("ca.key")).unwrap();
-    let key = rcgen::KeyPair::from_pem(&pem).unwrap();
-    assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    let ca_key = fs::read_to_string(dir.path().join("ca.key")).unwrap();
+    let node_key = PendingKey::generate().unwrap().pem();
+    for pem in [ca_key, node_key] {
+        let key = rcgen::KeyPair::from_pem(&pem).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
 }
 
 #[test]

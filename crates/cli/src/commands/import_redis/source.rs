@@ -98,7 +98,7 @@ impl RedisSource {
         }
         let address = info.addr().to_string();
         // Only the first provider installation in a process succeeds, so ignore the error.
-        #[expect(deprecated, reason = "ring is the workspace's only TLS provider")]
+        #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = match tls.load()? {
             Some(files) => redis::Client::build_with_tls(info, files),

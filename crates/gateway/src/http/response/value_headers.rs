@@ -16,7 +16,7 @@ const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-st
 
 /// Adds a value's content type and user metadata. [`MISSING_META`] counts the omitted entries.
 pub(super) fn insert_metadata(value: &Value, headers: &mut HeaderMap) {
-    // `HeaderValue::from_str` would reject all but ASCII.
+    // `HeaderValue::from_str` rejects non-ASCII characters.
     let content_type = value
         .content_type
         .as_deref()
