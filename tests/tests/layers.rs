@@ -145,7 +145,8 @@ fn only_kinds_and_feature_levels_refer_to_value_kinds() {
 #[test]
 fn protocol_imports_follow_the_layers() {
     let layers = &[
-        "backoff capacity codec fair_queue flow node_set lifecycle principal keyspaces revocations",
+        "backoff capacity codec duration fair_queue flow node_set lifecycle principal keyspaces \
+         revocations timestamp",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
          latency lock regions repair top trace value",
         "bucket_group key_change",
