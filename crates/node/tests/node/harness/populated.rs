@@ -1,9 +1,13 @@
 //! Three nodes with many keys in one partition.
 
+use quorate_causal::{Dot, Record};
 use quorate_node::Limits;
 use quorate_storage::Family;
 
 use super::*;
+
+/// With one commit per key, populating the cluster would take longer than most tests.
+const KEYS_PER_COMMIT: usize = 50;
 
 /// Three nodes, and their keys, which are all in one partition.
 pub(crate) struct PopulatedCluster {
@@ -20,22 +24,29 @@ impl PopulatedCluster {
         PopulatedCluster::of(Cluster::at_rest(3, limits), count)
     }
 
-    pub(crate) fn of(c: Cluster, count: usize) -> PopulatedCluster {
+    pub(crate) fn of(mut c: Cluster, count: usize) -> PopulatedCluster {
         let vnode = c.vnode("key");
         let all = (0u32..).map(|i| format!("{:08x}", i.wrapping_mul(0x9e37_79b9)));
         let keys = all.filter(|key| c.vnode(key) == vnode).take(count);
-        let mut populated = PopulatedCluster {
-            keys: keys.collect(),
-            c,
-            counter: 0,
-            sent_bytes: 0,
-        };
-        for i in 0..count {
-            populated.put(i, &[0, 1, 2]);
+        let keys: Vec<String> = keys.collect();
+        let records: Vec<_> = keys
+            .iter()
+            .zip(1..)
+            .map(|(key, counter)| (key.as_str(), new_record(counter, &[])))
+            .collect();
+        for batch in records.chunks(KEYS_PER_COMMIT) {
+            for at in 0..3 {
+                c.store_records(at, batch);
+            }
         }
         // Let the nodes report their commits, so that a later data loss is detected.
-        populated.c.run_for(2 * SECOND);
-        populated
+        c.run_for(2 * SECOND);
+        PopulatedCluster {
+            c,
+            keys,
+            counter: count as u64,
+            sent_bytes: 0,
+        }
     }
 
     /// Replaces the value of a key on these nodes.
@@ -49,7 +60,7 @@ impl PopulatedCluster {
             .map(|s| s.range.dot)
             .collect();
         self.counter += 1;
-        let record = record_with(&[(foreign_dot(self.counter), &"v".repeat(100))], &old);
+        let record = new_record(self.counter, &old);
         for at in nodes {
             self.c.store_record(*at, key, &record);
         }
@@ -134,6 +145,11 @@ impl PopulatedCluster {
             ("written for one input", self.c.committed_bytes_max),
         ]
     }
+}
+
+/// Returns a record with a value of 100 bytes, which supersedes these dots.
+fn new_record(counter: u64, superseded: &[Dot]) -> Record {
+    record_with(&[(foreign_dot(counter), &"v".repeat(100))], superseded)
 }
 
 /// Labelled byte counts.

@@ -169,14 +169,23 @@ impl Cluster {
 
     /// Merges a record on a replica and syncs its disk, as if a peer had sent the record earlier.
     pub(crate) fn store_record(&mut self, at: usize, key: &str, record: &Record) {
+        self.store_records(at, &[(key, record.clone())]);
+    }
+
+    /// Like [`Cluster::store_record`], for several keys of one partition in one commit.
+    pub(crate) fn store_records(&mut self, at: usize, records: &[(&str, Record)]) {
         let entry = self.nodes[at]
             .inspect()
             .buckets()
             .into_iter()
             .find(|entry| entry.name == BUCKET);
         let bucket = BucketId::new(BUCKET, entry.map_or(0, |entry| entry.generation));
-        let key_bytes = Bytes::copy_from_slice(key.as_bytes());
-        let merge = MergeRequest::new(self.vnode(key), bucket, key_bytes, record.encode());
+        let mut merges = records.iter().map(|(key, record)| {
+            let key_bytes = Bytes::copy_from_slice(key.as_bytes());
+            MergeRequest::new(self.vnode(key), bucket.clone(), key_bytes, record.encode())
+        });
+        let mut merge = merges.next().expect("at least one record");
+        merge.changes.extend(merges.flat_map(|other| other.changes));
         let merge = ReplicaRequest::Merge(merge);
         let message = Message::Replica(RequestId(u64::MAX), self.header(), merge);
         self.deliver_silently(at, message);
