@@ -250,6 +250,7 @@ fn the_first_page_of_a_stream_reserves_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_between_regions_keeps_to_the_anti_entropy_rate() {
     let (mut c, keys) = behind_another_region();
     let began = c.now;

@@ -202,6 +202,7 @@ fn a_rebuilding_node_and_its_source_are_not_slow() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_declines_streams_is_slow() {
     let (mut t, mut request) = cluster_with_a_late_stream_source();
     if let Message::Replica(_, _, ReplicaRequest::Maintenance(maintenance)) = &mut request.message

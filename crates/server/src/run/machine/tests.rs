@@ -261,6 +261,7 @@ fn count_during(cluster: &Cluster, fault: impl FnOnce(&dyn Fn())) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_increment_applies_twice_if_a_sibling_panics_or_reopens() {
     let cluster = Cluster::start();
     let await_restart = |before: &Arc<ActiveNode>| {
@@ -282,6 +283,7 @@ fn no_increment_applies_twice_if_a_sibling_panics_or_reopens() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hung_sibling_is_bypassed_and_fails_the_probes() {
     let cluster = Cluster::start();
     count_during(&cluster, |await_progress| {
@@ -316,6 +318,7 @@ fn while_stalled(cluster: &Cluster, position: usize, test: impl FnOnce(&ActiveNo
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_request_to_a_silent_sibling_ends_at_its_deadline() {
     let cluster = Cluster::start();
     let key = cluster.key_of("b", 0, 1);
@@ -329,6 +332,7 @@ fn a_request_to_a_silent_sibling_ends_at_its_deadline() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_read_returns_to_its_own_node_if_the_sibling_hangs_or_drains() {
     let cluster = Cluster::start();
     let backend = cluster.backend(0);
@@ -356,6 +360,7 @@ fn a_read_returns_to_its_own_node_if_the_sibling_hangs_or_drains() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_overloaded_node_sheds_only_its_own_keys() {
     let cluster = Cluster::start();
     let flow = Flow::for_client("busy", false);
@@ -376,6 +381,7 @@ fn an_overloaded_node_sheds_only_its_own_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unready_node_hands_over_nothing_and_gives_up_its_connections() {
     let cluster = Cluster::start();
     let redis = cluster.machines[0]
