@@ -182,7 +182,7 @@ impl Cluster {
         let bucket = BucketId::new(BUCKET, entry.map_or(0, |entry| entry.generation));
         let mut merges = records.iter().map(|(key, record)| {
             let key_bytes = Bytes::copy_from_slice(key.as_bytes());
-            MergeRequest::new(self.vnode(key), bucket.clone(), key_bytes, record.encode())
+            MergeRequest::new(self.vnode(key), bucket, key_bytes, record.encode())
         });
         let mut merge = merges.next().expect("at least one record");
         merge.changes.extend(merges.flat_map(|other| other.changes));
