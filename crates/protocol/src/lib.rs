@@ -153,7 +153,7 @@ pub use response::{
     SessionResponse,
 };
 pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
-pub use timestamp::{format_system_time, format_timestamp, format_timestamp_s, parse_timestamp};
+pub use timestamp::{format_timestamp, format_timestamp_s, parse_timestamp};
 pub use top::{
     RequestCounts, TOP_DURATION_MAX, TOP_ENTRIES_MAX, TopBucket, TopCredential, TopKey, TopRequest,
     TopSample,

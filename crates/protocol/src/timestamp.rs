@@ -1,6 +1,6 @@
 //! The text format of timestamps: RFC 3339 in UTC.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use time::format_description::well_known::Rfc3339;
 use time::{OffsetDateTime, UtcDateTime};
@@ -21,13 +21,6 @@ pub fn format_timestamp(time_ms: u64) -> String {
 pub fn format_timestamp_s(time_s: u64) -> String {
     let time = to_utc(Duration::from_secs(time_s));
     format!("{}Z", format_date_and_time(time))
-}
-
-/// Like [`format_timestamp_s`]. A time before the Unix epoch is shown as the epoch.
-#[must_use]
-pub fn format_system_time(time: SystemTime) -> String {
-    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    format_timestamp_s(since_epoch.as_secs())
 }
 
 fn to_utc(since_epoch: Duration) -> UtcDateTime {
@@ -78,8 +71,6 @@ mod tests {
     fn times_out_of_range_are_clamped() {
         assert_eq!(format_timestamp(u64::MAX), "9999-12-31T23:59:59.999Z");
         assert_eq!(format_timestamp_s(u64::MAX), "9999-12-31T23:59:59Z");
-        let before_epoch = UNIX_EPOCH - Duration::from_secs(1);
-        assert_eq!(format_system_time(before_epoch), "1970-01-01T00:00:00Z");
     }
 
     #[test]

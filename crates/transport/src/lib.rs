@@ -137,5 +137,7 @@ pub use outbox::SendError;
 pub use reload::Reloader;
 pub use resolve::{ResolveError, check_reachable, resolve, split_address};
 pub use revocation::revocation_message;
-pub use tls::{Certificate, Credentials, CredentialsError, ExpectedPeer, PemText, Validity};
+pub use tls::{
+    Certificate, Credentials, CredentialsError, ExpectedPeer, PemText, Validity, format_system_time,
+};
 pub use tuning::{Timers, TransportSettings};

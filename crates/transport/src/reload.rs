@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::format_system_time;
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -12,7 +11,7 @@ use webpki::KeyUsage;
 
 use crate::connection::Sender;
 use crate::endpoint::Endpoint;
-use crate::tls::{self, Credentials, CredentialsError, PemText};
+use crate::tls::{self, Credentials, CredentialsError, PemText, format_system_time};
 
 /// The CA certificates, the certificate and the key.
 type PemContents = [PemText; 3];

@@ -27,7 +27,9 @@ use quorate_protocol::CertificateValidity;
 use quorate_transport::Credentials;
 
 pub use files::{CertificatePaths, replace_file};
-pub use quorate_transport::{Certificate, CertificateAuthority, Identity, PeerName, PendingKey};
+pub use quorate_transport::{
+    Certificate, CertificateAuthority, Identity, PeerName, PendingKey, format_system_time,
+};
 
 pub use client::CertificateClient;
 pub use manager::{CertificateHandle, CertificateManager};

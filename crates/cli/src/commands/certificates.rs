@@ -6,12 +6,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use quorate_access::{AccessTable, OPERATOR};
 use quorate_client::Pem;
-use quorate_protocol::{CertificateValidity, Revocations, format_system_time};
+use quorate_protocol::{CertificateValidity, Revocations};
 use quorate_report::{Warning, WarningCode};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::Membership;
 use quorate_trust::{
     Certificate, CertificateAuthority, CertificateClient, CertificatePaths, Identity,
+    format_system_time,
 };
 use serde::Serialize;
 

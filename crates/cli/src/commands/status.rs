@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::{
-    MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, format_seconds, format_system_time,
+    MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, format_seconds, format_timestamp_s,
 };
 use quorate_report::{
     MachineMap, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
@@ -130,7 +130,7 @@ impl StatusArgs {
                 if is_terminal {
                     output::bytes(CLEAR_SCREEN)?;
                 }
-                let now = format_system_time(SystemTime::now());
+                let now = format_timestamp_s(super::access::now_s());
                 output::lines(&format!("Status at {now}\n"))?;
             }
             match (result, format) {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::format_system_time;
+use quorate_protocol::format_timestamp_s;
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::pem::PemObject;
@@ -137,6 +137,13 @@ impl Validity {
             until,
         }
     }
+}
+
+/// Formats a certificate's date as RFC 3339 in UTC. A time before 1970 is shown as the Unix epoch.
+#[must_use]
+pub fn format_system_time(time: SystemTime) -> String {
+    let since_epoch = time.duration_since(UNIX_EPOCH);
+    format_timestamp_s(since_epoch.unwrap_or_default().as_secs())
 }
 
 /// A certificate without its key. It is not verified, and may have expired.

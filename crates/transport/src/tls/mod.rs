@@ -17,7 +17,9 @@ use rustls::sign::SingleCertAndKey;
 
 #[cfg(feature = "ca")]
 pub(crate) use credentials::BACKDATE;
-pub use credentials::{Certificate, Credentials, CredentialsError, PemText, Validity};
+pub use credentials::{
+    Certificate, Credentials, CredentialsError, PemText, Validity, format_system_time,
+};
 pub(crate) use verify::is_trusted;
 
 use crate::identity::{Identity, PeerName};
