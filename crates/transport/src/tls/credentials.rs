@@ -520,3 +520,14 @@ fn validity_dates(
         (error, _) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_date_before_1970_is_shown_as_the_unix_epoch() {
+        let date = UNIX_EPOCH - Duration::from_secs(1);
+        assert_eq!(format_system_time(date), "1970-01-01T00:00:00Z");
+    }
+}
