@@ -55,7 +55,7 @@ fn the_timestamps_of_a_busy_node_do_not_lag_behind_its_clock() {
             && let Some(expiry) = clients[0].call(&["PEXPIRETIME", "k"]).strip_prefix(':')
         {
             let stamp_ms = expiry.parse::<u128>().unwrap() - 1_000_000;
-            assert!(sent_ms <= stamp_ms + 2, "{} ms behind", sent_ms - stamp_ms);
+            assert!(sent_ms <= stamp_ms, "{} ms behind", sent_ms - stamp_ms);
         }
     }
 }

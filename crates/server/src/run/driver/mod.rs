@@ -283,7 +283,7 @@ impl Driver {
             config,
             readiness,
             wall_clock_offset: None,
-            origin: Instant::now(),
+            origin: wall_clock::aligned_origin(),
             is_starting: true,
             connections: Connections::default(),
             liveness: LivenessMonitor::new(Instant::now()),

@@ -50,18 +50,43 @@ impl Driver {
     }
 }
 
+/// Returns the origin for a node's monotonic clock: the start of the wall clock's current
+/// millisecond.
+///
+/// The node adds the whole milliseconds of its monotonic clock to the wall-clock time at the
+/// origin. With any other origin, that sum would often be a millisecond off, so that `PTTL` could
+/// exceed the TTL that a client has just set. After a step of the wall clock or a suspension, the
+/// sum may be a millisecond off in either direction, until the node restarts.
+pub(super) fn aligned_origin() -> Instant {
+    let start = Instant::now();
+    let monotonic = || Time(start.elapsed().as_micros() as u64);
+    let (_, offset) = read_offset(monotonic, || UNIX_EPOCH.elapsed().ok());
+    let fraction = offset.map_or(0, |offset| offset.subsec_micros() % 1_000);
+    let fraction = Duration::from_micros(fraction.into());
+    start.checked_sub(fraction).unwrap_or(start)
+}
+
 /// Reads both clocks, and returns the monotonic time and the matching wall-clock time.
 ///
-/// The wall-clock time is in milliseconds since the Unix epoch, or 0 if it is unknown. Because it
-/// is rounded down, the write timestamps derived from it may lag by up to 2 ms.
+/// The wall-clock time is in milliseconds since the Unix epoch, or 0 if it is unknown.
 fn read(monotonic: impl Fn() -> Time, wall: impl Fn() -> Option<Duration>) -> (Time, u64) {
+    let (now, offset) = read_offset(monotonic, wall);
+    // Round the offset instead of the sum, so that it is stable between readings. Round to nearest,
+    // because with an aligned origin it is slightly above or below a whole millisecond.
+    let offset_ms = offset.map(|offset| (offset + Duration::from_micros(500)).as_millis() as u64);
+    (now, offset_ms.map_or(0, |ms| ms + now.0 / 1_000))
+}
+
+/// Reads both clocks, and returns the monotonic time and how far the wall clock is ahead of it.
+fn read_offset(
+    monotonic: impl Fn() -> Time,
+    wall: impl Fn() -> Option<Duration>,
+) -> (Time, Option<Duration>) {
     let readings = (0..READINGS).map(|_| (monotonic(), wall(), monotonic()));
     let fastest = readings.min_by_key(|(before, _, after)| after.since(*before));
     let (_, wall, now) = fastest.expect("at least one clock reading");
-    // Round the offset separately, so that it is stable between readings.
     let offset = wall.and_then(|wall| wall.checked_sub(Duration::from_micros(now.0)));
-    let clock_ms = offset.map_or(0, |offset| offset.as_millis() as u64 + now.0 / 1_000);
-    (now, clock_ms)
+    (now, offset)
 }
 
 #[cfg(test)]
@@ -81,9 +106,36 @@ mod tests {
                     900_800
                 }
             };
-            let wall = || Some(Duration::from_micros(5_000_500 + elapsed_us()));
+            let wall = || Some(Duration::from_micros(5_000_400 + elapsed_us()));
             let (now, clock_ms) = read(|| Time(elapsed_us()), wall);
             assert_eq!(clock_ms - now.0 / 1_000, 5_000, "a stall at {stall_at}");
+        }
+    }
+
+    #[test]
+    fn the_offset_is_rounded_to_the_nearest_millisecond() {
+        for offset_us in [4_999_999, 5_000_001] {
+            let wall = || Some(Duration::from_micros(offset_us + 2_900));
+            assert_eq!(read(|| Time(2_900), wall).1, 5_002);
+        }
+    }
+
+    #[test]
+    fn the_node_is_in_the_same_millisecond_as_the_wall_clock() {
+        const READING_ERROR: Duration = Duration::from_micros(50);
+        let wall = || UNIX_EPOCH.elapsed().unwrap();
+        for pause_us in (0..1_000).step_by(20) {
+            let origin = aligned_origin();
+            let monotonic = || Time(origin.elapsed().as_micros() as u64);
+            // Vary the position within the millisecond.
+            std::thread::sleep(Duration::from_micros(pause_us));
+            let earliest_ms = (wall() - READING_ERROR).as_millis();
+            let (_, clock_ms) = read(monotonic, || Some(wall()));
+            let latest_ms = (wall() + READING_ERROR).as_millis();
+            assert!(
+                (earliest_ms..=latest_ms).contains(&clock_ms.into()),
+                "{clock_ms} is not within {earliest_ms}..={latest_ms}"
+            );
         }
     }
 }
