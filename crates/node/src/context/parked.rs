@@ -14,6 +14,7 @@ use quorate_protocol::{Header, Rejection, ReplicaRequest, RequestId, VnodeId};
 use quorate_storage::{PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row};
 
 use crate::context::{NodeContext, Waiter};
+use crate::replica::rows::prefetch::{KeyIterator, hint_rows};
 use crate::time::Time;
 
 /// A request with more keys than this is prefetched even if the disk is not considered slow,
@@ -140,6 +141,16 @@ impl ParkedQueue {
 }
 
 impl NodeContext {
+    /// Returns the rows in which a fallback looks up `keys`. They include the hints for all
+    /// primaries, which earlier requests may create while this one is parked.
+    pub(crate) fn fallback_rows<'a>(&self, vnode: VnodeId, keys: impl KeyIterator<'a>) -> Vec<Row> {
+        let mut targets = self.primaries(vnode);
+        targets.extend(self.replica.hints.targets(vnode));
+        targets.sort_unstable();
+        targets.dedup();
+        hint_rows(&targets, vnode, keys)
+    }
+
     /// Returns what a read or write of `keys` keys must wait for, or `None` if it can proceed now.
     /// `rows` returns the rows that it looks up, and `shortcut` may return a row that makes those
     /// lookups unnecessary. Both are called only if the request may have to wait.

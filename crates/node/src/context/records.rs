@@ -84,7 +84,7 @@ impl NodeContext {
             return self.replica.write(write).map(|(due, w)| (Some(due), w));
         };
         let limit = self.config.limits.hint_bytes_max;
-        let hint_targets = self.replica.hints.targets();
+        let hint_targets = self.replica.hints.targets(write.vnode);
         self.replica
             .write_as_fallback(write, targets, &hint_targets, limit)
     }

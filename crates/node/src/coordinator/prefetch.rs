@@ -12,7 +12,6 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::operations::may_need_only_header;
 use crate::coordinator::waiting::Stage;
-use crate::replica::rows::prefetch::hint_rows;
 use crate::replica::rows::{KeyRef, leaves};
 
 /// Returns the condition that a write must wait for before the local replica can apply it. Returns
@@ -71,9 +70,7 @@ fn rows_to_prefetch(cx: &NodeContext, req: &KeyRequest) -> Vec<Row> {
     if cx.is_replica(target.vnode) {
         return cx.replica.rows_for_keys(target.vnode, keys);
     }
-    let mut targets = cx.replica.hints.targets();
-    targets.extend(cx.primaries(target.vnode));
-    hint_rows(&targets, target.vnode, keys)
+    cx.fallback_rows(target.vnode, keys)
 }
 
 impl Coordinator {

@@ -152,7 +152,7 @@ impl Inspector<'_> {
         key: &str,
     ) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
-        let hint_targets = self.cx.replica.hints.targets();
+        let hint_targets = self.cx.replica.hints.targets(target.vnode);
         let bucket = quorate_protocol::BucketId::new(bucket, generation);
         let record =
             self.cx

@@ -189,7 +189,7 @@ impl Node {
         }
         match request {
             ReplicaRequest::Read(read) if read.hinted => {
-                let hint_targets = self.cx.replica.hints.targets();
+                let hint_targets = self.cx.replica.hints.targets(read.vnode);
                 if let Some((waiter, reply)) =
                     self.cx
                         .replica

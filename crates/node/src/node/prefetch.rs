@@ -102,7 +102,7 @@ impl Node {
                 || {
                     let keys = [(read.bucket, &read.key[..])];
                     if read.hinted {
-                        hint_rows(&replica.hints.targets(), read.vnode, keys)
+                        self.cx.fallback_rows(read.vnode, keys)
                     } else {
                         replica.rows_for_keys(read.vnode, keys)
                     }

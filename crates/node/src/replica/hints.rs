@@ -49,7 +49,7 @@ impl<W> Replica<W> {
     /// creates the dots with a vnode of its own (rule R9). It stores the change as a hint for each
     /// of `targets`. Without targets, it stores nothing and returns no [`CommitBarrier`].
     ///
-    /// The write sees the key's values in all hints on this node, whose target nodes are
+    /// The write sees the key's values in all hints of its vnode, whose target nodes are
     /// `all_targets`. A put without a context replaces those values.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //! the node has prefetched it.
 
 use quorate_crdt::redis::Reply;
-use quorate_node::{HostStats, Limits};
+use quorate_node::{HostStats, Input, Limits};
 use quorate_protocol::{BucketAction, Header, ListRequest, Rejection, Request, Response};
 use quorate_storage::Family;
 
@@ -111,6 +111,19 @@ fn requests_for_one_key_keep_their_order() {
     c.settle();
     assert_eq!(c.returned_values(read), ["second"]);
     c.assert_live(0..3, "cold", &["second"]);
+}
+
+/// The put creates the first hints, so the get has no existing hints to look up.
+#[test]
+fn requests_for_one_key_keep_their_order_on_a_fallback() {
+    let mut c = Cluster::at_rest(4, no_maintenance());
+    let key = c.key_not_on(3);
+    c.disconnect(3);
+    c.make_cold();
+    c.submit(3, put(&key, "v").with(w(1)));
+    let read = c.submit(3, get(&key).with(r(1)));
+    c.settle();
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 /// The delete reads its key first. That read was parked behind the put, and so deleted its value.
@@ -381,6 +394,31 @@ fn a_new_keyspace_prefetches_its_clocks() {
     let properties = properties(|p| p.n = Some(2));
     c.call_and_wait(0, bucket("pairs", BucketAction::Set(properties)));
     c.run_for(10 * SECOND);
+    assert_prefetched(&c);
+}
+
+/// Seed 179943041100146 of `idle-peers`: while writes were parked on a fallback, a write to another
+/// partition added hint targets. The parked writes then looked up their keys for these targets too.
+#[test]
+fn a_fallback_looks_up_only_the_hints_of_the_same_partition() {
+    let mut c = Cluster::with_partitions(&["here"; 6], 16, no_maintenance()).warmed_up();
+    let keys = c.keys_of_one_partition(10);
+    let primaries = c.primaries(&keys[0]);
+    let fallback = c.fallbacks(&keys[0])[0];
+    let others = keys_where(1, |key| {
+        let replicas = c.replicas(key);
+        !replicas.contains(&fallback) && replicas.iter().any(|node| !primaries.contains(node))
+    });
+    c.disconnect(fallback);
+    c.make_cold();
+    for key in others.iter().chain(&keys) {
+        c.submit(fallback, put(key, "v").with(w(1)));
+    }
+    for ticket in c.disks[fallback].pending_tickets() {
+        c.disks[fallback].finish_ticket(ticket);
+    }
+    c.input(fallback, Input::Prefetched);
+    assert_eq!(c.hints(fallback), 3 * 11);
     assert_prefetched(&c);
 }
 

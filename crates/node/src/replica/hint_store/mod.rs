@@ -9,6 +9,8 @@
 //! longer a replica of the key, or if it is unreachable and this node's region has left the
 //! keyspace.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{Rejection, VnodeId};
@@ -29,6 +31,9 @@ const FULL_TARGETS_MAX: u64 = 4;
 pub(crate) struct HintStore {
     /// The number and size of the hints for each target that has any.
     usage: SmallMap<NodeId, HintUsage>,
+    /// A superset of the vnodes in which each target has hints. It is not stored, so a target that
+    /// had hints at startup has no entry, and matches every vnode until all its hints are deleted.
+    vnodes: SmallMap<NodeId, BTreeSet<VnodeId>>,
 }
 
 /// Merged hints that are not committed yet.
@@ -68,14 +73,21 @@ impl HintBatch {
 impl HintStore {
     /// Reads the number and size of the hints for each target.
     pub(super) fn load(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
-        self.usage = hints::load_usage(storage)?;
+        *self = HintStore {
+            usage: hints::load_usage(storage)?,
+            vnodes: SmallMap::new(),
+        };
         Ok(())
     }
 
-    /// The nodes for which hints are stored, including nodes that are no longer replicas of
-    /// anything.
-    pub(crate) fn targets(&self) -> Vec<NodeId> {
-        self.usage.keys().copied().collect()
+    /// The nodes for which hints may be stored in `vnode`, including nodes that are no longer its
+    /// replicas.
+    pub(crate) fn targets(&self, vnode: VnodeId) -> Vec<NodeId> {
+        let may_have_hints = |target: &NodeId| {
+            let vnodes = self.vnodes.get(target);
+            vnodes.is_none_or(|vnodes| vnodes.contains(&vnode))
+        };
+        self.usage.keys().copied().filter(may_have_hints).collect()
     }
 
     /// The number and size of the hints for each target.
@@ -160,6 +172,13 @@ impl HintStore {
                 limit,
             });
         }
+        // Only a target's first hint creates its entry, because earlier hints may be in any vnode.
+        if usage.count == 0 {
+            self.vnodes.insert(target, BTreeSet::new());
+        }
+        if let Some(vnodes) = self.vnodes.get_mut(&target) {
+            vnodes.insert(key_ref.vnode);
+        }
         let count = usage.count + u64::from(before == 0);
         let usage = HintUsage { count, bytes };
         self.usage.insert(target, usage);
@@ -192,6 +211,7 @@ impl HintStore {
         hints::put_usage(target, *usage, batch);
         if usage.count == 0 {
             self.usage.remove(&target);
+            self.vnodes.remove(&target);
         }
         Some(vnode)
     }

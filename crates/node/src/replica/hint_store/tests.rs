@@ -1,11 +1,11 @@
-use quorate_protocol::Rejection;
-use quorate_ring::NodeId;
+use quorate_protocol::{Rejection, VnodeId};
+use quorate_ring::{NodeId, Partition};
 use quorate_storage::Batch;
 use quorate_storage::memory::MemoryDisk;
 
 use super::{HintBatch, HintStore};
 use crate::replica::rows::hints;
-use crate::replica::tests::{TestDisk, key_ref, open, record};
+use crate::replica::tests::{TestDisk, VNODE, key_ref, open, record};
 
 const TARGET: NodeId = NodeId(2);
 
@@ -43,9 +43,25 @@ fn a_duplicate_counts_once_and_the_last_deletion_removes_the_target() {
     let mut hints = HintStore::default();
     store(&mut hints, &mut disk, &["a"], u64::MAX).unwrap();
     store(&mut hints, &mut disk, &["a"], u64::MAX).unwrap();
-    assert_eq!(hints.targets(), [TARGET]);
+    assert_eq!(hints.targets(VNODE), [TARGET]);
 
     let row = hints::storage_key(TARGET, key_ref("a"));
     hints.delete(&row, record(1, &[]).encode().len(), &mut Batch::new());
-    assert_eq!(hints.targets(), []);
+    assert_eq!(hints.targets(VNODE), []);
+}
+
+#[test]
+fn a_target_with_hints_from_before_the_start_may_have_them_in_any_vnode() {
+    let other = VnodeId {
+        partition: Partition(VNODE.partition.0 + 1),
+        ..VNODE
+    };
+    let mut disk = open(&MemoryDisk::new());
+    let mut hints = HintStore::default();
+    store(&mut hints, &mut disk, &["a"], u64::MAX).unwrap();
+    assert_eq!(hints.targets(other), []);
+
+    hints.load(disk.storage()).unwrap();
+    store(&mut hints, &mut disk, &["b"], u64::MAX).unwrap();
+    assert_eq!(hints.targets(other), [TARGET]);
 }
