@@ -1,7 +1,7 @@
 //! A node whose clock is between five seconds and 30 minutes off uses the median time.
 
 use quorate_crdt::Value;
-use quorate_protocol::{BucketKind, ExpirySpec, Request};
+use quorate_protocol::{BucketKind, ExpirySpec, Rejection, Request};
 
 use crate::harness::*;
 
@@ -202,6 +202,28 @@ fn a_resumed_node_stores_no_time_from_before_its_suspension() {
         }
         assert_near(stored_error_ms(&mut c, 0), 10 * MINUTE_MS);
     }
+}
+
+/// Seed 179943367500081 of `wrong-clock`. n0 cannot tell its suspension from a step of its clock,
+/// so n1's last report seems to be over 30 minutes behind, and n2 is not there to break the tie.
+#[test]
+fn a_suspension_adds_to_the_skew_of_a_peer_until_its_next_report() {
+    const SKEW_MS: i64 = -30 * MINUTE_MS + 10_000;
+    const SUSPENSION_MS: i64 = 12_000;
+    let mut c = synchronized(3, BucketKind::Lww);
+    set_skew(&mut c, 1, SKEW_MS);
+    c.run_for(2 * SECOND);
+    c.disconnect(2);
+    set_skew(&mut c, 0, SUSPENSION_MS);
+    set_skew(&mut c, 1, SKEW_MS + SUSPENSION_MS);
+    let request = put(KEY, "v").with(single_replica());
+    let caller = c.submit(0, request.clone());
+    c.run_without(10 * SECOND, |envelope| envelope.from == 1);
+    assert_matches!(c.rejection(caller), Rejection::ClockSkew(_));
+    assert!(c.has_no_record(0, KEY));
+
+    c.run_for(5 * SECOND);
+    c.store(0, request);
 }
 
 #[test]

@@ -10,8 +10,9 @@ use crate::world::World;
 use crate::world::actors::Fault;
 use crate::world::events::Event;
 
-/// The largest clock error. With the nodes' permanent errors, it stays below 30 minutes.
-const ERROR_MS_MAX: i64 = 1_795_000;
+/// The largest clock error. With the nodes' permanent errors, it stays below 30 minutes, even for a
+/// node that has just resumed, to which its peers' last reports seem behind by the suspension.
+const ERROR_MS_MAX: i64 = 1_795_000 - SUSPENSION_US as i64 / 1_000;
 /// How long a crash, a pause or a partition lasts, in microseconds.
 const OUTAGE_US: u64 = 2_500_000;
 /// The time for all nodes to reconnect before the next fault, in microseconds.
