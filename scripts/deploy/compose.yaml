@@ -5,7 +5,7 @@
 name: quorate
 
 x-quorate: &quorate
-  image: quorate:0.3.0
+  image: quorate:0.4.0-dev
   volumes:
     - data:/var/lib/quorate
   environment: &environment

@@ -54,7 +54,7 @@ spec:
         # Creates the nodes' files in an empty volume, and lets the nodes join. Later it renews the
         # certificates that are due. Only this container has the CA's key.
         - name: prepare
-          image: quorate:0.3.0
+          image: quorate:0.4.0-dev
           args:
             - prepare
             - /cluster
@@ -96,7 +96,7 @@ spec:
               mountPath: /run/quorate
       containers:
         - name: quorate
-          image: quorate:0.3.0
+          image: quorate:0.4.0-dev
           args:
             - server
             - --config=/var/lib/quorate/node/$(POD_NAME).toml
