@@ -23,10 +23,15 @@ pub struct FeatureLevelSpec {
 }
 
 /// The feature levels that this version supports.
-pub const FEATURE_LEVELS: FeatureLevels = &[FIRST];
+pub const FEATURE_LEVELS: FeatureLevels = &[FIRST, SECOND];
 
 const FIRST: FeatureLevelSpec = FeatureLevelSpec {
     level: FeatureLevel::FIRST,
+    kinds: &[],
+};
+
+const SECOND: FeatureLevelSpec = FeatureLevelSpec {
+    level: FeatureLevel::SECOND,
     kinds: &[],
 };
 
@@ -34,9 +39,10 @@ const FIRST: FeatureLevelSpec = FeatureLevelSpec {
 /// buckets only at its new level, so that the level has an observable effect.
 pub const TEST_FEATURE_LEVELS: FeatureLevels = &[
     FIRST,
+    SECOND,
     FeatureLevelSpec {
         level: FeatureLevel {
-            number: 2,
+            number: 3,
             since: "99.0.0",
         },
         kinds: &[BucketKind::Redis],

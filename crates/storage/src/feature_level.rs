@@ -16,4 +16,10 @@ impl FeatureLevel {
         number: 1,
         since: "0.2.0",
     };
+
+    /// The level of all formats that version 0.4.0 adds.
+    pub const SECOND: FeatureLevel = FeatureLevel {
+        number: 2,
+        since: "0.4.0",
+    };
 }
