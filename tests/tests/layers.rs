@@ -121,7 +121,7 @@ fn context_imports_follow_the_layers() {
         "NodeContext Peer Waiter",
         "backlog lag_probe reconcile stream_page timeouts tombstone_count",
         "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler",
-        "consensus pending_requests records",
+        "consensus pending_requests records reverts",
         "commit_reports lifecycle",
     ];
     assert_layers("node", &["context"], layers);
@@ -157,7 +157,7 @@ fn protocol_imports_follow_the_layers() {
         "request response",
         "bounded",
         "message",
-        "certificates",
+        "certificates hello",
     ];
     assert_layers("protocol", &[], layers);
 }

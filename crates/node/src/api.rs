@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_causal::{Dot, Sibling};
-use quorate_protocol::{Header, MergeRequest, Message, Request, Response, Trace};
+use quorate_protocol::{Header, Hello, MergeRequest, Message, Request, Response, Trace};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::DurableWatermark;
 
@@ -36,6 +36,11 @@ pub enum Input {
     /// A [`Storage::prefetch`](quorate_storage::Storage::prefetch) has completed. One such input
     /// may stand for several completed prefetches.
     Prefetched,
+    /// A peer's greeting on a new connection, in either direction. The connection must carry
+    /// nothing else before both nodes have checked each other's
+    /// [`Node::hello_for`](crate::Node::hello_for). Afterwards, the driver must check
+    /// [`Node::has_reverted`](crate::Node::has_reverted).
+    Hello(NodeId, Hello),
     /// A peer became reachable.
     Up(NodeId),
     /// A peer became unreachable. Outstanding requests to it are lost.

@@ -12,7 +12,7 @@
 //!
 //! A *layout* is one version of the ring. A *dot* is the unique id of a write: an actor and a
 //! counter. A vnode's *clock* is a vector clock with gaps: the set of all dots that it has stored.
-//! `docs/design/protocol.md` has the rules R1 to R19, and `docs/decisions` has the decisions.
+//! `docs/design/protocol.md` has the rules R1 to R20, and `docs/decisions` has the decisions.
 //! Linearizable buckets add Multi-Paxos, with the rules L1 to L14 in `docs/design/linearizable.md`.
 //!
 //! # Modules

@@ -24,6 +24,7 @@ mod explanation;
 mod fair_queue;
 mod flow;
 mod health;
+mod hello;
 mod ids;
 mod key_change;
 mod keyspaces;
@@ -96,6 +97,7 @@ pub use explanation::{
 pub use fair_queue::FairQueue;
 pub use flow::Flow;
 pub use health::{HealthReport, LatencyComparison, Slowness, Suspicion, Symptom};
+pub use hello::Hello;
 pub use ids::{BucketId, RequestId, VnodeId};
 pub use key_change::{KeyChange, MissingDependencies};
 pub use keyspaces::{

@@ -349,6 +349,7 @@ pub(crate) mod kind {
     /// The message kind of a response to a client. Later versions must keep using it for all such
     /// responses.
     pub(crate) const RESPONSE: u8 = 15;
+    pub(crate) const HELLO: u8 = 30;
 }
 
 /// Defines `encode_message` and `decode_message` from one row for each kind of message.
@@ -429,6 +430,7 @@ messages! {
     25 (id, header) => Message::Replica(id, header, ReplicaRequest::Stopping);
 
     26 (id, header, request) => Message::Replica(id, header, ReplicaRequest::Consensus(request));
+    // Kind 30 is the hello: see the `kind` module.
     31 (id, reply) => Message::Reply(id, reply);
 }
 

@@ -19,6 +19,8 @@ pub enum TargetScenario {
     LostRecords,
     /// A disk is rolled back to values whose tombstones were purged (rules R2 and R3).
     Rollbacks,
+    /// A machine is reverted to a snapshot with its memory (rule R20).
+    Reverts,
     /// An overwritten value reaches a replica just after another one has recovered (rule R14).
     LateMerges,
     /// Only one replica knows that an expiry time was extended (rule R16).
@@ -60,6 +62,21 @@ impl TargetScenario {
             TargetScenario::Rollbacks => FaultModel {
                 straggler: 0.1,
                 ..injecting(&[FaultKind::Rollback], 8_000)
+            },
+            TargetScenario::Reverts => FaultModel {
+                loss: 0.02,
+                duplication: 0.02,
+                straggler: 0.01,
+                ..injecting(
+                    &[
+                        FaultKind::Crash,
+                        FaultKind::Stop,
+                        FaultKind::Pause,
+                        FaultKind::Partition,
+                        FaultKind::Reset,
+                    ],
+                    5_000,
+                )
             },
             TargetScenario::LateMerges => FaultModel {
                 late_merges: 0.55,
@@ -120,6 +137,12 @@ impl TargetScenario {
             TargetScenario::Rollbacks => OperationMix {
                 deletes: 0.4,
                 ..plain(32, 600, 400)
+            },
+            TargetScenario::Reverts => OperationMix {
+                clients: 8,
+                deletes: 0.1,
+                sloppiness: (1.0, 0.5),
+                ..plain(12, 800, 150)
             },
             TargetScenario::LateMerges => OperationMix {
                 clients: 16,

@@ -101,6 +101,16 @@ impl Network {
         }
     }
 
+    /// Gives a node its connections from an earlier state. They look open, but no longer work.
+    pub(crate) fn revert_connections(&mut self, node: usize, past: &Network) {
+        for (view, earlier) in self.views[node].iter_mut().zip(&past.views[node]) {
+            view.up = earlier.up;
+            view.differs_since = None;
+            // No running node has this epoch.
+            view.epoch = 0;
+        }
+    }
+
     /// Breaks the connection of `a` to `b`. Returns whether there was one.
     pub(crate) fn reset(&mut self, a: usize, b: usize) -> bool {
         let view = &mut self.views[a][b];

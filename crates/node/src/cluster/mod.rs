@@ -16,5 +16,6 @@ pub(crate) mod layouts;
 pub(crate) mod monitoring;
 pub(crate) mod placement;
 pub(crate) mod quorum;
+pub(crate) mod request_ledger;
 pub(crate) mod target;
 pub(crate) mod ttl;

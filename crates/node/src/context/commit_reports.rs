@@ -108,6 +108,7 @@ impl NodeContext {
                 continue;
             };
             peer.is_report_due = false;
+            self.replica.disk.rollback_mut().record_report_to(node);
             let report = MaintenanceRequest::CommitReport(CommitReport {
                 health: Some(HealthReport {
                     response: peer.health.response,

@@ -29,6 +29,7 @@ pub(crate) mod reconcile;
 pub(crate) mod records;
 pub(crate) mod regions;
 pub(crate) mod replicas;
+mod reverts;
 pub(crate) mod scheduler;
 pub(crate) mod stream_page;
 pub(crate) mod timeouts;
@@ -53,6 +54,7 @@ use crate::cluster::duels::DuelTracker;
 use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::monitoring::HeartbeatTopology;
+use crate::cluster::request_ledger::RequestLedger;
 use crate::cluster::target::KeyTarget;
 use crate::config::Config;
 use crate::context::commit_reports::CommitReporter;
@@ -63,6 +65,7 @@ use crate::context::lifecycle::Lifecycle;
 use crate::context::parked::ParkedQueue;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::RegionTracker;
+use crate::context::reverts::RevertState;
 use crate::context::scheduler::Scheduler;
 use crate::context::timeouts::AdaptiveTimeouts;
 use crate::host_stats::{HostStats, LowDiskSpace};
@@ -106,7 +109,8 @@ pub(crate) struct NodeContext {
     pub(crate) timeouts: AdaptiveTimeouts,
     /// The buckets whose entries have changed since this node last forwarded them.
     unforwarded_buckets: BTreeSet<String>,
-    next_id: u64,
+    pub(crate) ledger: RequestLedger,
+    revert: RevertState,
     pub(crate) host_stats: HostStats,
     /// Tracks the skew between this node's wall clock and those of its peers.
     pub(crate) clocks: ClockSkewMonitor,
@@ -230,7 +234,7 @@ fn deliver_reply(
 }
 
 impl NodeContext {
-    /// Creates the context of a node that has just started. Request ids begin at `next_id` + 1.
+    /// Creates the context of a node that has just started. Request ids follow `next_id`.
     pub(crate) fn new(
         config: Config,
         layouts: LayoutView,
@@ -262,7 +266,8 @@ impl NodeContext {
             counted_tombstones: None,
             timeouts: AdaptiveTimeouts::default(),
             unforwarded_buckets: BTreeSet::new(),
-            next_id,
+            ledger: RequestLedger::new(RequestId(next_id)),
+            revert: RevertState::default(),
             host_stats: HostStats::default(),
             clocks: ClockSkewMonitor::default(),
             clock_correction: ClockCorrection::default(),
@@ -303,6 +308,7 @@ impl NodeContext {
 
     /// Sends a message to another node.
     pub(crate) fn send(&mut self, to: NodeId, message: Message) {
+        self.record_sent(to, &message);
         self.out.push(Output::Send(to, message));
     }
 
@@ -374,8 +380,7 @@ impl NodeContext {
     }
 
     pub(crate) fn fresh_id(&mut self) -> RequestId {
-        self.next_id += 1;
-        RequestId(self.next_id)
+        self.ledger.next_id(self.now)
     }
 
     /// Sends the response to a request, to the client or to the node that forwarded it.

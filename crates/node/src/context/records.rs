@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use quorate_crdt::{ExpiryRule, ExpiryUpdate};
 use quorate_protocol::{
-    ExpirySpec, KEYS_WITH_TOMBSTONES_MAX, KeyChange, MergeRequest, Rejection, TTL_MAX, VnodeId,
+    ExpirySpec, KEYS_WITH_TOMBSTONES_MAX, KeyChange, MergeRequest, Rejection, RequestId, TTL_MAX,
+    VnodeId,
 };
 use quorate_storage::StorageError;
 
@@ -65,15 +66,21 @@ impl NodeContext {
     /// fallback.
     pub(crate) fn apply_client_write(
         &mut self,
+        id: RequestId,
         write: &mut VnodeWrite,
     ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
-        match self.write_as_replica_or_fallback(write) {
+        if self.has_reverted() {
+            return Err(Rejection::Draining.into());
+        }
+        let written = match self.write_as_replica_or_fallback(write) {
             // The search for a first TTL must not fail a write that succeeds without it.
             Err(LocalWriteError::Rejected(_)) if write.discard_first_ttl_reads() => {
                 self.write_as_replica_or_fallback(write)
             }
             result => result,
-        }
+        }?;
+        self.record_unconfirmed_write(id, write);
+        Ok(written)
     }
 
     fn write_as_replica_or_fallback(

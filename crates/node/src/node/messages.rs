@@ -33,6 +33,9 @@ impl Node {
             return;
         }
         let from = self.relay_write_if_requested(from, &mut message);
+        if let Message::Replica(id, ..) = &message {
+            self.cx.ledger.record_received(from, *id);
+        }
         match message {
             Message::Request(id, header, request) => {
                 self.begin_request(ReplyTo::Node(from, id), header, request);
@@ -54,6 +57,7 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&from) {
                     peer.replied_at = self.cx.now;
                 }
+                self.cx.record_reply(from, id);
                 self.on_reply(from, id, reply);
             }
             Message::Abandon(ids) => {
@@ -303,7 +307,7 @@ impl Node {
                     self.coordinator.finish(&mut self.cx, id, rejected);
                 }
                 LocalMessage::Write(id, mut write) => {
-                    match self.cx.apply_client_write(&mut write) {
+                    match self.cx.apply_client_write(id, &mut write) {
                         Ok((due, written)) => {
                             self.coordinator.account_reply_bytes(id, &written);
                             self.cx.enqueue(LocalMessage::Written(id, written));

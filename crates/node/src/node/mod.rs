@@ -30,8 +30,8 @@ mod requests;
 mod slices;
 mod status;
 
-use quorate_protocol::{LIST_KEYS_DEFAULT, Rejection, ReplicaReply, Request};
-use quorate_ring::Layout;
+use quorate_protocol::{Hello, LIST_KEYS_DEFAULT, Rejection, ReplicaReply, Request};
+use quorate_ring::{Layout, NodeId};
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
@@ -194,6 +194,20 @@ impl Node {
         self.unsupported_feature_level
     }
 
+    /// Returns the greeting for a new connection with a peer. See [`Input::Hello`].
+    #[must_use]
+    pub fn hello_for(&self, peer: NodeId) -> Hello {
+        self.cx.hello_for(peer)
+    }
+
+    /// Whether a peer's [`Input::Hello`] has shown that this process went back in time. The driver
+    /// must then close all connections to peers, send them nothing more, and restart the node,
+    /// which recovers as from a restored disk.
+    #[must_use]
+    pub fn has_reverted(&self) -> bool {
+        self.cx.has_reverted()
+    }
+
     /// Handles one input and appends the resulting outputs. `now` must never decrease.
     pub fn handle(&mut self, now: Time, input: Input, out: &mut Vec<Output>) {
         self.cx.begin_input(now, out);
@@ -248,6 +262,7 @@ impl Node {
                 self.resume_prefetched();
                 self.anti_entropy.on_prefetched(&mut self.cx);
             }
+            Input::Hello(node, hello) => self.cx.on_hello(node, &hello),
             Input::Up(node) => {
                 // Exchange layouts with a node that is in no layout known here, because one of the
                 // two may not know the latest layout. After the first layout change, exchange them

@@ -4,6 +4,7 @@ use quorate_protocol::{AcceptorRow, MergeRequest, Phase, Rejection, ReplicaReply
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
+use crate::replica::acceptors::Acceptors;
 use crate::replica::rows::meta;
 use crate::replica::write::merge::MergeSource;
 
@@ -15,6 +16,7 @@ impl<W> Replica<W> {
     }
 
     pub(crate) fn delete_acceptor_rows(&mut self) {
+        self.acceptors = Acceptors::default();
         let mut batch = Batch::new();
         meta::delete_acceptor_rows(&mut batch);
         self.disk.commit_unchecked(batch, DurabilityLevel::Written);

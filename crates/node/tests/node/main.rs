@@ -87,6 +87,7 @@ mod reservations;
 mod responses;
 mod restore;
 mod retirement;
+mod reverts;
 mod rollback;
 mod scale;
 mod scenarios;

@@ -367,6 +367,8 @@ fn run_once(
         .map_err(|error| internal(&error))?;
     let (storage, marker, first) = open_storage(checked, events, queue)?;
     log_loss(checked, &marker);
+    // The generator's state may be from a snapshot, and would then repeat earlier actor ids.
+    rand::rng().reseed().map_err(|error| internal(&error))?;
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
     let counters = storage.counters();

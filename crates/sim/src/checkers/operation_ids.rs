@@ -67,7 +67,8 @@ impl OperationIdChecker {
         let has_recovered = world.cluster.hosts[node].node.as_ref().is_some_and(|node| {
             node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0
         });
-        if !has_recovered {
+        // A reverted node stores totals under reused dots, and must discard them.
+        if !has_recovered || world.reverted.is_running(node) {
             return;
         }
         let disk = world.cluster.hosts[node].disk.clone();

@@ -15,6 +15,7 @@ pub(crate) mod moves;
 pub(crate) mod random;
 pub(crate) mod restarts;
 pub(crate) mod retirements;
+pub(crate) mod reverts;
 pub(crate) mod updates;
 pub(crate) mod wrong_clock;
 pub(crate) mod wrong_region;

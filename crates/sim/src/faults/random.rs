@@ -40,6 +40,10 @@ impl RandomFaults {
         let Some(&fault) = world.faults.kinds.choose(&mut world.rng) else {
             return;
         };
+        // A process that ends between a revert and its detection is a limit of rule R20.
+        if world.reverted.is_any_running() && matches!(fault, FaultKind::Crash | FaultKind::Stop) {
+            return;
+        }
         let nodes = world.cluster.hosts.len();
         let mut targets = world.cluster.installed_nodes();
         if let [only] = targets[..] {

@@ -348,7 +348,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 42] = [
+    pub const ALL: [Profile; 43] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -379,6 +379,7 @@ impl Profile {
         Profile::LIFECYCLE,
         Profile::focused(TargetScenario::LostRecords),
         Profile::focused(TargetScenario::Rollbacks),
+        Profile::focused(TargetScenario::Reverts),
         Profile::focused(TargetScenario::LateMerges),
         Profile::focused(TargetScenario::MissedExtensions),
         Profile::focused(TargetScenario::MissedOverwrites),
@@ -465,6 +466,12 @@ impl Profile {
             },
             TargetScenario::Rollbacks => Profile {
                 name: "rollbacks",
+                ..small
+            },
+            TargetScenario::Reverts => Profile {
+                name: "reverts",
+                nodes: (3, 7),
+                operations: (300, 400),
                 ..small
             },
             TargetScenario::LateMerges => Profile {

@@ -70,6 +70,12 @@ pub enum Mutant {
     /// No node remembers the last commit of another node, so rollbacks are not detected (against
     /// rule R2).
     ForgetCommits,
+    /// A hello omits the receiver's latest request (against rule R20).
+    ForgetRequests,
+    /// A hello omits the receiver's commit numbers (against rule R20).
+    GreetWithoutCommits,
+    /// A node that detects a revert keeps what it has written since (against rule R20).
+    KeepRevertedWrites,
     /// A replica that is recovering or bootstrapping receives no tombstones (against rule R14).
     AdoptWithoutTombstones,
     /// During a read, no replica reports that it once had a value that it lacks now.
@@ -285,6 +291,9 @@ impl Mutant {
             }
             Mutant::ForgetCommits | Mutant::RestoreAll | Mutant::PurgeEarly | Mutant::LosePages => {
                 Profile::focused(TargetScenario::Rollbacks)
+            }
+            Mutant::ForgetRequests | Mutant::GreetWithoutCommits | Mutant::KeepRevertedWrites => {
+                Profile::focused(TargetScenario::Reverts)
             }
             Mutant::AdoptWithoutTombstones => Profile::focused(TargetScenario::LateMerges),
             Mutant::ConfirmExpiry => Profile::focused(TargetScenario::MissedExtensions),

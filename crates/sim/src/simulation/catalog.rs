@@ -75,6 +75,8 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         actors.add_fault(WrongClockFault::default());
     } else if profile.focus == Some(TargetScenario::BucketCuts) {
         actors.add_workload(BucketCutWorkload::new(seed));
+    } else if profile.focus.is_some() && profile.linearizable {
+        actors.add_workload(LinearizableWorkload::new(linearizable_rng));
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {

@@ -4,6 +4,7 @@ use rand::RngExt;
 
 use super::mixed;
 use crate::faults::lifecycle;
+use crate::focus::TargetScenario;
 use crate::profile::Profile;
 use crate::random::stream;
 
@@ -14,6 +15,14 @@ pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     }
     if profile.mixed {
         return mixed::draw_cluster(seed, profile);
+    }
+    if profile.focus == Some(TargetScenario::Reverts) {
+        // Reused dots harm registers and counters differently, and a proposer reuses ballots too.
+        return Profile {
+            counters: seed % 4 == 2,
+            linearizable: seed % 4 == 3,
+            ..profile.clone()
+        };
     }
     if profile.counters && profile.focus.is_none() && seed % 4 == 3 {
         return Profile {

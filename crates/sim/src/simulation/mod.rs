@@ -21,6 +21,8 @@ use crate::checkers::add_checkers;
 use crate::checkers::convergence::SWEEP_US;
 use crate::clients::{OperationMix, TTL_MS_MAX};
 use crate::fault_model::LATE_MERGE_US_MAX;
+use crate::faults::reverts::RevertFault;
+use crate::focus::TargetScenario;
 use crate::history::Outcome;
 use crate::oracle::{check_key, check_listings};
 use crate::profile::Profile;
@@ -58,6 +60,11 @@ impl Simulation {
             world.actors.add_fault(cold_reads);
         }
         add_actors(&mut world, seed, &mix);
+        if profile.focus == Some(TargetScenario::Reverts) {
+            let profile = profile.clone();
+            let new_world = move || Simulation::new(seed, &profile).world;
+            world.actors.add_fault(RevertFault::new(new_world));
+        }
         world.boot();
         Simulation { seed, world, mix }
     }

@@ -11,6 +11,7 @@ pub(crate) mod fault_log;
 pub(crate) mod host;
 pub(crate) mod mutants;
 mod nodes;
+mod reverts;
 pub(crate) mod rpc;
 mod sent_values;
 mod snapshot_mutants;
@@ -33,6 +34,7 @@ use self::events::{Event, EventQueue, PendingShutdown};
 use self::fault_log::{FaultLog, FaultScope};
 use self::host::Host;
 use self::mutants::Mutator;
+use self::reverts::RevertedNodes;
 use self::rpc::RequestTable;
 use self::sent_values::SentValueTracker;
 use self::stats::Stats;
@@ -70,6 +72,7 @@ pub(crate) struct World {
     pub(crate) faults: FaultModel,
     pub(crate) scope: FaultScope,
     pub(crate) fault_log: FaultLog,
+    pub(crate) reverted: RevertedNodes,
     /// Whether the fault phase has ended.
     pub(crate) healing: bool,
     pub(crate) actors: ActorRegistry,
@@ -98,6 +101,7 @@ impl World {
             scope: FaultScope::new(profile, &faults),
             faults,
             fault_log: FaultLog::new(),
+            reverted: RevertedNodes::default(),
             healing: false,
             actors: ActorRegistry::default(),
             mutator: Mutator::default(),

@@ -82,6 +82,7 @@ impl World {
         host.wakes.clear();
         host.full = false;
         self.network.close_connections(i);
+        self.reverted.on_start(i);
         self.record_trace_event(b"start", i, 0);
         self.send_host_stats(i);
     }
@@ -277,6 +278,9 @@ impl World {
                 self.record_trace_event(b"event", i, event as u64);
                 *self.stats.events.entry(event).or_default() += 1;
             }
+            // The oracle identifies values by their dots, which a reverted node reuses for writes
+            // that it later discards.
+            Output::Overwrite(_) if self.reverted.is_running(i) => {}
             Output::Overwrite(overwrite) => {
                 self.mutator.on_overwrite(&overwrite);
                 self.publish(Observation::Overwritten(&overwrite));

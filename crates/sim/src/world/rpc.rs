@@ -269,6 +269,12 @@ impl World {
             capacity.finish(self.now, caller, Some(&response));
         }
         let Caller(caller) = caller;
+        // The clients in a snapshot have lost their connections in the revert.
+        let open = self.requests.open.get(&(node, caller));
+        let is_connected = open.is_some_and(|open| open.epoch == self.cluster.hosts[node].epoch);
+        if self.reverted.is_running(node) && !is_connected {
+            return;
+        }
         self.record_trace_response(node, caller, &response);
         let request = self.requests.open.remove(&(node, caller));
         let write = request.as_ref().filter(|open| open.request.is_write());

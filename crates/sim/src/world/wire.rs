@@ -94,6 +94,9 @@ impl World {
         if let Message::Request(id, ..) | Message::Replica(id, ..) = &message {
             self.network.on_request(self.now, from, to, *id);
         }
+        if self.reverted.is_severed(from, to) {
+            return;
+        }
         self.sent_values.record(&message, &mut self.violations);
         self.publish(Observation::Sent {
             from,
@@ -214,7 +217,12 @@ impl World {
             let peer = NodeId(b as u64);
             self.record_trace_event(b"look", a, b as u64);
             match change {
-                ConnectionChange::Up => self.handle_input(a, Input::Up(peer)),
+                ConnectionChange::Up if self.exchange_hellos(a, b) => {
+                    self.handle_input(a, Input::Up(peer));
+                }
+                ConnectionChange::Up => {
+                    self.network.reset(a, b);
+                }
                 ConnectionChange::Down => self.handle_input(a, Input::Down(peer)),
             }
         }

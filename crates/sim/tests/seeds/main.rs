@@ -380,6 +380,14 @@ fn invariants_hold_with_idle_peers() {
 
 #[test]
 #[ignore = "slow"]
+fn reverted_machines_reuse_no_dot() {
+    let profile = Profile::focused(TargetScenario::Reverts);
+    let sometimes = ["revert detected", "revert across a restart"];
+    hold((0..12).map(|seed| (seed, profile.clone())), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
 fn invariants_hold_while_machines_grow() {
     hold(
         (0..10).map(|seed| (seed, Profile::MACHINES)),

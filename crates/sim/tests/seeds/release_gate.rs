@@ -128,6 +128,9 @@ test_mutants! {
     ReportKeyspacePurgedEarly
     // These need several faults in a row, so each runs with a `TargetScenario`.
     ForgetCommits
+    ForgetRequests
+    GreetWithoutCommits
+    KeepRevertedWrites
     ConfirmExpiry
     TakeOldWrites
     ServeOldReads

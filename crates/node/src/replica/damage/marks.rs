@@ -81,9 +81,14 @@ impl Damage {
     /// Adds the mark of a key that has none to `batch`, and reports the corruption.
     pub(in crate::replica) fn mark(&mut self, corruption: Corruption, batch: &mut Batch) {
         let (vnode, bucket, key) = &corruption.at;
-        corrupt_marks::put(KeyRef::new(*vnode, *bucket, key), batch);
-        self.corrupt_keys += 1;
+        self.mark_for_repair(KeyRef::new(*vnode, *bucket, key), batch);
         self.report(corruption);
+    }
+
+    /// Like [`Damage::mark`], but reports no corruption.
+    pub(in crate::replica) fn mark_for_repair(&mut self, key_ref: KeyRef<'_>, batch: &mut Batch) {
+        corrupt_marks::put(key_ref, batch);
+        self.corrupt_keys += 1;
     }
 
     /// Deletes a key's mark, because its record was repaired or its bucket was dropped.

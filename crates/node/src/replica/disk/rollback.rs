@@ -23,7 +23,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::{CommitReport, LifecycleState};
+use quorate_protocol::{CommitReport, Hello, LifecycleState};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, Storage, StorageError};
 use rand::Rng;
@@ -70,6 +70,8 @@ pub(crate) struct RollbackDetector {
     verifiers: Option<VerifierSet>,
     /// The peers that have reported the commit number that they remember for this node.
     responders: BTreeSet<NodeId>,
+    /// The highest commit number that this run has sent to each peer.
+    reported: SmallMap<NodeId, u64>,
     /// See [`RollbackDetector::state`]. It never regresses, because nodes that join later know
     /// nothing about earlier commits.
     state: LifecycleState,
@@ -96,6 +98,7 @@ impl RollbackDetector {
             losses,
             verifiers: None,
             responders: BTreeSet::new(),
+            reported: SmallMap::new(),
             state: LifecycleState::Verifying,
             peer_commits,
             unstored: BTreeSet::new(),
@@ -152,6 +155,33 @@ impl RollbackDetector {
             disconnects: 0,
             is_outvoted: false,
         }
+    }
+
+    /// Records that [`RollbackDetector::commit_report`] is sent to a peer.
+    pub(crate) fn record_report_to(&mut self, peer: NodeId) {
+        self.reported.insert(peer, self.durable);
+    }
+
+    /// Returns the commit numbers that this node remembers for a peer. The caller adds the request.
+    pub(crate) fn hello_for(&self, peer: NodeId) -> Hello {
+        let known = self.peer_commits.get(&peer).copied().unwrap_or_default();
+        Hello {
+            last_request: None,
+            run: known.open,
+            commit: known.number,
+        }
+    }
+
+    /// Whether a peer that has verified this run now remembers a commit that this run never
+    /// reported. Then the process has gone back in time (rule R20). Unlike its memory of requests,
+    /// this evidence outlasts restarts of both nodes.
+    pub(crate) fn has_forgotten_commit(&self, peer: NodeId, hello: &Hello) -> bool {
+        let reported = if hello.run == self.open {
+            self.reported.get(&peer).copied().unwrap_or(0)
+        } else {
+            0
+        };
+        self.responders.contains(&peer) && hello.commit > self.base.max(reported)
     }
 
     /// The highest commit number that this node remembers for a peer.

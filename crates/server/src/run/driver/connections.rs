@@ -31,8 +31,8 @@ pub(super) struct Link {
 #[derive(Default)]
 pub(super) struct Connections {
     links: HashMap<ConnectionId, Link>,
-    /// The connections that this node dialled, by peer. The sans-I/O node considers exactly these
-    /// peers to be up.
+    /// The connections that this node dialled and on which the peer's hello has arrived, by peer.
+    /// The sans-I/O node considers exactly these peers to be up.
     dialled: SmallMap<NodeId, ConnectionId>,
     /// The connection for responses to each peer: the one that carried the peer's last request, or
     /// the peer's first connection if it has sent no request.
@@ -93,6 +93,14 @@ impl Connections {
             .map(|(id, _)| *id)
     }
 
+    /// The connections with other nodes.
+    pub(super) fn peers(&self) -> impl Iterator<Item = ConnectionId> {
+        self.links
+            .iter()
+            .filter(|(_, link)| !is_client(&link.direction))
+            .map(|(id, _)| *id)
+    }
+
     /// Whether this is a connection with a client.
     pub(super) fn is_client(&self, id: ConnectionId) -> bool {
         self.get(id).is_some_and(|link| is_client(&link.direction))
@@ -103,15 +111,17 @@ impl Connections {
         self.accepted.insert(node, id);
     }
 
-    /// Adds a connection. Returns true if it replaces an older one that this node dialled to the
-    /// same peer.
-    fn insert(&mut self, id: ConnectionId, direction: Direction, sender: Sender) -> bool {
-        let mut replaced = None;
+    /// Sends further requests to the peer on the given connection, which must be open. Returns true
+    /// if it replaces an older one.
+    fn request_on(&mut self, node: NodeId, id: ConnectionId) -> bool {
+        let replaced = self.dialled.insert(node, id);
+        replaced.and_then(|old| self.links.remove(&old)).is_some()
+    }
+
+    fn insert(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
         let mut credential = None;
         match &direction {
-            Direction::Dialled(node) => {
-                replaced = self.dialled.insert(*node, id);
-            }
+            Direction::Dialled(_) => {}
             // Accept a node even if it is in no layout: it may be about to join, or have hints to
             // deliver.
             //
@@ -122,9 +132,6 @@ impl Connections {
             }
             Direction::Accepted(Identity::Client(name)) => credential = Some(name.as_str().into()),
         }
-        if let Some(old) = replaced {
-            self.links.remove(&old);
-        }
         self.links.insert(
             id,
             Link {
@@ -134,14 +141,17 @@ impl Connections {
                 credential,
             },
         );
-        replaced.is_some()
     }
 
-    /// Removes a connection, and returns its direction, or `None` if it was already removed.
+    /// Removes a connection, and returns its direction. Returns `None` if it was already removed,
+    /// or if it was dialled and never used.
     fn remove(&mut self, id: ConnectionId) -> Option<Direction> {
         let direction = self.links.remove(&id)?.direction;
         match &direction {
             Direction::Dialled(node) => {
+                if self.dialled(*node) != Some(id) {
+                    return None;
+                }
                 self.dialled.remove(node);
             }
             Direction::Accepted(Identity::Node(node)) => {
@@ -190,29 +200,37 @@ impl Driver {
         }
         self.execute_removal_actions();
         self.send_revocations(&sender);
-        let Direction::Dialled(node) = direction else {
-            // Probe the peer's older connections, because it may have restarted or abandoned them
-            // during a partition.
-            if let Identity::Node(node) = sender.peer() {
-                self.probe_connections(NodeId(*node), Instant::now());
-            }
-            let is_too_late = self.stop_deadline.is_some() && is_client(&direction);
-            self.connections.insert(id, direction, sender);
-            if is_too_late {
+        let peer = sender.peer().clone();
+        self.connections.insert(id, direction, sender);
+        match peer {
+            Identity::Node(node) => self.greet(id, NodeId(node)),
+            Identity::Client(_) if self.stop_deadline.is_some() => {
                 let _ = self.send_frame(id, Message::STOPPING.encode());
             }
-            if self.is_starting {
-                self.update_readiness();
-            }
+            Identity::Client(_) => {}
+        }
+        if self.is_starting {
+            self.update_readiness();
+        }
+    }
+
+    /// Starts sending requests on a connection, if this node has dialled it.
+    pub(super) fn use_if_dialled(&mut self, id: ConnectionId) {
+        let Some(link) = self.connections.get(id) else {
             return;
         };
+        let Direction::Dialled(node) = link.direction else {
+            return;
+        };
+        if self.connections.dialled(node) == Some(id) {
+            return self.close_for_violation(id, "unexpected second hello");
+        }
         // Close the connection if the node was removed from the roster during the dial.
         if !self.peers.contains_key(&node) {
-            sender.close("node removed from layout");
-            return;
+            return self.close_connection(id, "node removed from layout");
         }
-        let address = sender.remote_address();
-        if self.connections.insert(id, direction, sender) {
+        let address = link.sender.remote_address();
+        if self.connections.request_on(node, id) {
             self.relayed.cancel_stale(Some(node));
             self.handle_input(Input::Down(node));
         }

@@ -8,8 +8,8 @@ use quorate_access::audit::Actor;
 use quorate_gateway::RequestSource;
 use quorate_node::Input;
 use quorate_protocol::{
-    CertificateMessage, CertificateResponse, Flow, Message, Rejection, ReplicaRequest, Request,
-    Response,
+    CertificateMessage, CertificateResponse, Flow, Hello, Message, Rejection, ReplicaRequest,
+    Request, Response,
 };
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
@@ -50,6 +50,11 @@ impl Driver {
                 (_, Ok(_)) => self.close_for_violation(id, "unexpected certificate response"),
                 (_, Err(error)) => self.close_for_violation(id, &error.to_string()),
             };
+        }
+        match Hello::decode(frame) {
+            Some(Ok(hello)) => return self.on_hello(id, hello),
+            Some(Err(error)) => return self.close_for_violation(id, &error.to_string()),
+            None => {}
         }
         let decoded = match &link.direction {
             Direction::Accepted(Identity::Client(_)) => Message::decode_request(frame),

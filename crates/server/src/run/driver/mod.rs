@@ -60,6 +60,7 @@ mod audit;
 mod client_limits;
 mod connections;
 mod health;
+mod hello;
 mod incoming;
 mod latency;
 mod lifecycle;
@@ -635,11 +636,14 @@ impl Driver {
             }
             #[cfg(test)]
             Event::Run(fault) => (fault.0)(),
-            Event::Reopen => {
-                self.is_reopening = !self.is_stopping;
-                self.is_stopping = true;
-            }
+            Event::Reopen => self.reopen(),
         }
+    }
+
+    /// Stops the node in order to start it again, unless it is stopping anyway.
+    fn reopen(&mut self) {
+        self.is_reopening |= !self.is_stopping;
+        self.is_stopping = true;
     }
 
     /// Records the line. Returns whether to log it at level `info`, because no sibling has.
