@@ -1,9 +1,10 @@
-//! Gossip finds nodes whose address differs from the layout, and nodes that are in no layout.
+//! Gossip finds nodes that are in no layout and, at feature level 1, nodes whose address differs
+//! from the layout.
 
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, wait_until};
+use quorate_tests::{Cluster, set_first_feature_level, wait_until};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -43,6 +44,7 @@ fn works(cluster: &Cluster, endpoint: &str, key: &str) {
 #[ignore = "needs IPv6"]
 fn nodes_with_new_addresses_are_found_over_ipv6() {
     let mut cluster = Cluster::init_with_capacity(3, 2);
+    set_first_feature_level(&cluster.dir().join("cluster"));
     for number in 1..=3 {
         let mut server = moved(&cluster, number, number, "127.0.0.1");
         cluster.start_node_as(number, &mut server);
@@ -89,6 +91,7 @@ fn nodes_with_new_addresses_are_found_over_ipv6() {
 #[ignore = "slow"]
 fn nodes_find_each_other_by_seeds_after_all_have_moved() {
     let mut cluster = Cluster::init_with_capacity(3, 3);
+    set_first_feature_level(&cluster.dir().join("cluster"));
     cluster.start_all();
     works(&cluster, &cluster.address(1), "before");
     cluster.kill_nodes(&[1, 2, 3]);

@@ -56,6 +56,7 @@ mod machine_growth;
 mod machine_monitoring;
 mod machines;
 mod membership;
+mod moves;
 mod operations;
 mod outages;
 mod oversized_values;

@@ -11,6 +11,7 @@ pub mod checker;
 pub mod clients;
 mod cluster;
 pub mod disk;
+mod first_level;
 pub mod marks;
 pub mod nemesis;
 pub mod network;
@@ -22,6 +23,7 @@ pub mod release;
 
 pub use binary::{CommandOutput, quorate, quorate_command, run};
 pub use cluster::Cluster;
+pub use first_level::set_first_feature_level;
 pub use ports::{free_address, free_base_port};
 pub use process::{Process, wait_until};
 pub use redis::RedisClient;

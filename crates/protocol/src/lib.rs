@@ -5,6 +5,7 @@
 //! coordinator sends a [`ReplicaRequest`] to its replicas and gets a [`ReplicaReply`] from each.
 //! [`Message`] wraps any of these with its request id, and implements the wire encoding.
 
+mod addresses;
 #[cfg(test)]
 mod arbitrary;
 mod backoff;
@@ -57,6 +58,7 @@ mod trace;
 mod value;
 mod write;
 
+pub use addresses::{AddressChange, AddressClaim, AddressMessage, AddressStatus};
 pub use backoff::Backoff;
 pub use bounded::{
     REQUEST_VALUES_MAX, peer_frame_bytes_max, record_bytes_max, request_bytes_max, value_bytes_max,

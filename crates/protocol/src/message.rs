@@ -344,6 +344,7 @@ pub enum DecodeError {
 
 /// Named message kinds, for use outside the `messages!` table.
 pub(crate) mod kind {
+    pub(crate) const ADDRESS: u8 = 29;
     pub(crate) const CERTIFICATE: u8 = 13;
     pub(crate) const CERTIFICATE_RESPONSE: u8 = 14;
     /// The message kind of a response to a client. Later versions must keep using it for all such

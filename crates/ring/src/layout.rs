@@ -139,6 +139,29 @@ impl Layout {
         Ok(next.with_feature_level(level))
     }
 
+    /// Returns this layout with the QUIC addresses that `address_of` returns, or `None` if none
+    /// differs. The version stays the same, so the result is only for routing by clients.
+    pub fn with_addresses<'a>(
+        &self,
+        address_of: impl Fn(NodeId) -> Option<&'a str>,
+    ) -> Option<Layout> {
+        let new_address = |node: &NodeSpec| address_of(node.id).filter(|new| *new != node.quic);
+        if self.nodes.iter().all(|node| new_address(node).is_none()) {
+            return None;
+        }
+        let mut nodes = self.nodes.to_vec();
+        for node in &mut nodes {
+            if let Some(address) = new_address(node) {
+                address.clone_into(&mut node.quic);
+            }
+        }
+        let moved = Layout {
+            nodes: nodes.into(),
+            ..self.clone()
+        };
+        Some(moved.with_digest())
+    }
+
     fn next_version(&self) -> Result<u64, LayoutError> {
         let next = self.version.checked_add(1);
         next.ok_or(LayoutError::Version(self.version))

@@ -98,7 +98,7 @@ pub async fn renew_all(
                     peer = spec.name,
                     why,
                     "failed to check or renew node certificate, retrying; if the node's address \
-                     changed, run `quorate certificates renew NODE --at HOST:PORT`"
+                     changed, run `quorate cluster move`"
                 ),
                 Err(_) => {}
             }

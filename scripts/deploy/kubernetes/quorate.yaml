@@ -17,8 +17,8 @@ spec:
   # A node is ready only when it reaches others, so they must start together.
   podManagementPolicy: Parallel
   # During an update, the next pod stops only after this time. A restarted pod has a new address,
-  # and the cluster's DNS may return the old one for 30 seconds. If the next pod stopped earlier,
-  # the first and a third pod might not find each other, and too few replicas would respond.
+  # and the cluster's DNS may return the old one for 30 seconds. Until then, other pods refuse it.
+  # If the next pod stopped earlier, too few replicas might respond.
   minReadySeconds: 40
   selector:
     matchLabels: *labels

@@ -3,6 +3,7 @@
 //! Any release may change or remove it. Types from the internal crates are exposed only here and in
 //! `#[doc(hidden)]` fields and methods.
 
+mod addresses;
 mod bucket;
 mod config;
 mod convert;
@@ -17,6 +18,7 @@ use quorate_protocol::Rejection;
 pub use crate::dial::NodeDescription;
 pub use crate::entry::Content;
 pub use crate::link::InProcessTransport;
+pub use addresses::{AddressClient, AddressSession};
 pub use bucket::RestoreRequest;
 pub use operations::{FailoverStats, MergedBuckets};
 pub use revocations::RevokeOutcome;

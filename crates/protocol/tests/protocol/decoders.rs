@@ -16,7 +16,8 @@ use quorate_causal::{Actor, Context, ContextKey, Dot, DotRange, DotSet, Record, 
 use quorate_crdt::{CausalContext, Operation, Value};
 use quorate_gossip::{Gossip, Identity, Input, Output};
 use quorate_protocol::{
-    CertificateMessage, LayoutHistoryEntry, LiveLayouts, Message, Promise, Trace, decode_value,
+    AddressMessage, CertificateMessage, LayoutHistoryEntry, LiveLayouts, Message, Promise, Trace,
+    decode_value,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
@@ -110,6 +111,7 @@ fn messages_known() -> Vec<Vec<u8>> {
 fn messages() {
     fuzz(&messages_known(), |bytes| {
         same(bytes, Message::decode, Message::encode);
+        let _ = AddressMessage::decode(bytes);
         let _ = CertificateMessage::decode(bytes);
         let _ = decode_value(&Bytes::copy_from_slice(bytes));
     });

@@ -128,7 +128,7 @@ settings! {
     redis_scripts -> bool = flag, Shared, default "true",
         "allow Redis clients to run Lua scripts";
     advertise: Option<String> = or_none(public_address), Unique, default "none",
-        "advertised QUIC address, such as \"db1.example.org:7401\"; overrides the layout address";
+        "QUIC address that overrides the layout address, only at feature level 1";
     seeds: Vec<String> = list(public_address), Shared, default "none",
         "seed node addresses for peer discovery (list or comma-separated)";
     network: Option<Network> = or_auto(network), Shared, default "auto",

@@ -1,5 +1,6 @@
 //! The event queue of a node: all inputs reach the driver through it.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
@@ -32,6 +33,16 @@ pub(crate) enum Direction {
     Accepted(Identity),
 }
 
+/// A process whose connection was refused, because it is not at its node's address.
+#[derive(Debug)]
+pub(crate) struct RefusedPeer {
+    pub(crate) node: NodeId,
+    pub(crate) from: SocketAddr,
+    /// Whether another process responded at the node's address.
+    pub(crate) is_duplicate: bool,
+    pub(crate) reason: String,
+}
+
 /// A measurement of the free disk space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct HostSample {
@@ -62,6 +73,8 @@ pub(crate) enum Event {
     Frontend(Box<FrontendRequest>),
     /// A dialled node has rejected this node as revoked.
     RejectedAsRevoked,
+    /// A process has failed the verification of its address.
+    Refused(RefusedPeer),
     /// A connection was opened.
     Opened(ConnectionId, Direction, Sender),
     /// Frames arrived on a connection at the given time. Dropping the permit releases their share

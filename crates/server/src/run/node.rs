@@ -36,7 +36,9 @@ use super::host_sample;
 use super::machine::{
     ActiveNode, ColocatedNodes, MachineQueues, RoutingBackend, serve_machine_addresses,
 };
+use super::peers::address_book::AddressBook;
 use super::peers::clients::{self, ClientLimits, RequestLimits};
+use super::peers::dialback::Dialback;
 use super::peers::gossip::{self, GossipTransport, LocalGossipState};
 use super::peers::links::{self, ReconnectPolicy};
 use super::saturated_flows::SaturatedFlows;
@@ -561,6 +563,8 @@ async fn serve(
     let (roster, roster_receiver) = watch::channel(Vec::new());
     let (layout_members, layout_members_receiver) = watch::channel(Vec::new());
     let (local_info, local_info_updates) = watch::channel(LocalGossipState::default());
+    let (address_book, address_book_updates) = watch::channel(AddressBook::default());
+    let dialback = Dialback::new(endpoint.clone(), address_book_updates);
     let (transport, packets) = GossipTransport::new();
     let files = CertificatePaths {
         ca: checked.config.ca.clone(),
@@ -582,11 +586,15 @@ async fn serve(
     // A panic in any of these tasks stops the node.
     let mut tasks = JoinSet::new();
     let (readers, mut new_readers) = unbounded_channel();
+    let inbound = links::Inbound {
+        events: events.clone(),
+        redials: redials.clone(),
+        transport: transport.clone(),
+        dialback: dialback.clone(),
+    };
     let accept = links::accept(
         acceptor,
-        events.clone(),
-        redials.clone(),
-        transport.clone(),
+        inbound,
         access.clone(),
         ClientLimits::new(checked),
         readers,
@@ -601,14 +609,11 @@ async fn serve(
         redials,
         transport.clone(),
         roster_receiver,
-        links::LayoutAddresses {
-            me: own.id,
-            own: local_info_updates.clone(),
-            others: layout_members_receiver.clone(),
-        },
+        dialback.clone(),
         sibling_log.clone(),
     );
     tasks.spawn(dialling);
+    tasks.spawn(dialback.clone().verify_self(own.id));
     tasks.spawn(certificate_manager.run());
     if let Some(ca_dir) = &config.ca_dir {
         let renewal = quorate_trust::renew_all(
@@ -617,18 +622,27 @@ async fn serve(
             endpoint.clone(),
             layout_members_receiver.clone(),
         );
-        tasks.spawn(renewal);
+        let dialback = dialback.clone();
+        tasks.spawn(async move {
+            // A copy of a CA node must not replace the certificates of the original nodes.
+            dialback.wait_for_confirmation().await;
+            renewal.await;
+        });
     }
     if !config.seeds.is_empty() {
         let seeds = config.seeds.clone();
-        let dialling_seeds =
-            gossip::dial_seeds(endpoint.clone(), seeds, transport.clone(), events.clone());
+        let dialling_seeds = gossip::dial_seeds(
+            endpoint.clone(),
+            dialback.clone(),
+            seeds,
+            transport.clone(),
+            events.clone(),
+        );
         tasks.spawn(dialling_seeds);
     }
     let (leave, leave_receiver) = oneshot::channel();
     let task = gossip::GossipTask {
         core: new_gossip(checked, marker.generation()),
-        is_advertised: config.advertise.is_some(),
         transport,
         events: events.clone(),
         metrics: metrics.clone(),
@@ -715,6 +729,9 @@ async fn serve(
         id: checked.id,
         roster,
         layout_members,
+        address_book,
+        dialback,
+        advertise: config.advertise.clone(),
         local_info,
         frontends: config.frontends.clone(),
         slow_request_threshold: config.slow_request_threshold,

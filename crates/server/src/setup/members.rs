@@ -84,7 +84,7 @@ impl Membership {
         }
         let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;
         let old = fs::read_to_string(&client).map_err(io_error("read", &client))?;
-        let new = membership.update_client(&old).map_err(|error| {
+        let new = membership.update_client(&old, &before).map_err(|error| {
             InitError::Options(format!("{} is invalid: {error}", client.display()))
         })?;
         if new != old {
@@ -102,7 +102,11 @@ impl Membership {
     /// Whether this node is a member.
     #[must_use]
     pub fn is_member(&self, id: NodeId) -> bool {
-        self.members.iter().any(|node| node.id == id)
+        self.member(id).is_some()
+    }
+
+    fn member(&self, id: NodeId) -> Option<&NodeSpec> {
+        self.members.iter().find(|node| node.id == id)
     }
 
     /// Whether this node has left or was declared dead.
@@ -127,10 +131,15 @@ impl Membership {
     }
 
     /// Returns the layout through which a new node finds the cluster: `first`, or the current
-    /// layout if `first` contains a removed node. A pending layout would be unsafe, because the
-    /// node would report it as current.
+    /// layout if `first` contains a removed or moved node. A pending layout would be unsafe,
+    /// because the node would report it as current.
     pub(crate) fn layout_for_new_node(self, first: Layout) -> Layout {
-        let is_stale = first.nodes().iter().any(|node| self.is_removed(node.id));
+        let is_stale = first.nodes().iter().any(|node| {
+            let has_moved = self
+                .member(node.id)
+                .is_some_and(|new| new.quic != node.quic);
+            has_moved || self.is_removed(node.id)
+        });
         if is_stale && self.current.version() > first.version() {
             self.current
         } else {
@@ -178,7 +187,7 @@ impl Membership {
 
     /// Updates `endpoints` and `urls` in the text of a `client.toml`. Keeps all other text, and the
     /// addresses that belong to no node, such as that of a load balancer.
-    fn update_client(&self, text: &str) -> Result<String, toml::de::Error> {
+    fn update_client(&self, text: &str, before: &Membership) -> Result<String, toml::de::Error> {
         #[derive(Deserialize)]
         struct EndpointLists {
             endpoints: Spanned<Vec<String>>,
@@ -186,7 +195,8 @@ impl Membership {
         }
         let EndpointLists { endpoints, urls } = toml::from_str(text)?;
         let mut edits: Vec<(Range<usize>, String)> = Vec::new();
-        let new = self.updated_endpoints(endpoints.get_ref());
+        let moved = self.follow_moves(before, endpoints.get_ref(), |node| node.quic.clone());
+        let new = self.updated_endpoints(&moved);
         if new != *endpoints.get_ref() {
             let lines: String = new
                 .iter()
@@ -195,7 +205,7 @@ impl Membership {
             edits.push((endpoints.span(), format!("[\n{lines}]")));
         }
         if let Some(urls) = urls {
-            let new = self.updated_urls(urls.get_ref());
+            let new = self.updated_urls(&self.follow_moves(before, urls.get_ref(), url));
             if new != *urls.get_ref() {
                 edits.push((urls.span(), format!("{new:?}")));
             }
@@ -206,6 +216,22 @@ impl Membership {
             text.replace_range(span, &list);
         }
         Ok(text)
+    }
+
+    /// Replaces the addresses that members had in `before` with their current ones.
+    fn follow_moves(
+        &self,
+        before: &Membership,
+        list: &[String],
+        address: fn(&NodeSpec) -> String,
+    ) -> Vec<String> {
+        list.iter()
+            .map(|entry| {
+                let old = before.find(entry, address);
+                let new = old.and_then(|old| self.member(old.id));
+                new.map_or_else(|| entry.clone(), address)
+            })
+            .collect()
     }
 
     /// Returns the updated endpoint list. The CLI uses the region of the first endpoint, so a node
@@ -227,7 +253,6 @@ impl Membership {
 
     /// Returns the updated URL list. Only nodes of one region that run on this machine are added.
     fn updated_urls(&self, old: &[String]) -> Vec<String> {
-        let url = |node: &NodeSpec| format!("http://{}", node.http);
         let Some(listed) = old.iter().find_map(|entry| self.find(entry, url)) else {
             return old.to_vec();
         };
@@ -265,6 +290,10 @@ impl Membership {
         let mut all = self.members.iter().chain(&self.removed);
         all.find(|node| address(node) == entry)
     }
+}
+
+fn url(node: &NodeSpec) -> String {
+    format!("http://{}", node.http)
 }
 
 /// Replaces a file atomically and durably, copying the owner and mode from the file `like`.

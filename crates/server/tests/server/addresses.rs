@@ -19,8 +19,8 @@ fn listen_elsewhere(config: &Path, key: &str, from: &str) -> String {
 
 #[test]
 #[ignore = "slow"]
-fn a_node_whose_port_was_changed_is_found_where_it_connects_from() {
-    let mut cluster = Cluster::start(3);
+fn at_level_1_a_node_whose_port_was_changed_is_found_where_it_connects_from() {
+    let mut cluster = Cluster::start_at_first_level(3);
     cluster.stop_node(2);
     let before = cluster.report.nodes[2].quic.clone();
     listen_elsewhere(cluster.config(2), "quic_listen", &before);
@@ -69,8 +69,8 @@ fn nodes_and_clients_find_all_nodes_after_all_have_exchanged_addresses() {
 
 #[test]
 #[ignore = "slow"]
-fn a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
-    let mut cluster = Cluster::start(3);
+fn at_level_1_a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
+    let mut cluster = Cluster::start_at_first_level(3);
     cluster.stop_node(2);
     let before = cluster.report.nodes[2].quic.clone();
     listen_elsewhere(cluster.config(2), "quic_listen", &before);
@@ -82,7 +82,16 @@ fn a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
 #[test]
 #[ignore = "slow"]
 fn a_copy_of_a_node_is_rejected_while_the_node_runs() {
-    let mut cluster = Cluster::start(3);
+    assert_copy_is_rejected(Cluster::start(3));
+}
+
+#[test]
+#[ignore = "slow"]
+fn at_level_1_a_copy_of_a_node_is_rejected_while_the_node_runs() {
+    assert_copy_is_rejected(Cluster::start_at_first_level(3));
+}
+
+fn assert_copy_is_rejected(mut cluster: Cluster) {
     // Copy the node's data too, as when a virtual machine is cloned.
     cluster.stop_node(2);
     let config = cluster.config(2).to_owned();

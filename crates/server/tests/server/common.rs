@@ -109,7 +109,18 @@ impl Cluster {
             let text = std::fs::read_to_string(&node.config).unwrap();
             std::fs::write(&node.config, format!("{settings}\n{text}")).unwrap();
         }
-        let count = plans.len();
+        Cluster::start_in(dir, report)
+    }
+
+    /// Starts a cluster at feature level 1, where nodes do not verify each other's addresses.
+    pub(crate) fn start_at_first_level(count: usize) -> Self {
+        let (dir, report) = made(count);
+        quorate_tests::set_first_feature_level(report.client.parent().unwrap());
+        Cluster::start_in(dir, report)
+    }
+
+    fn start_in(dir: TempDir, report: InitReport) -> Self {
+        let count = report.nodes.len();
         let mut cluster = Cluster {
             nodes: (0..count).map(|_| None).collect(),
             report,

@@ -289,7 +289,8 @@ fn a_client_certificate_without_an_access_entry_has_no_permissions() {
 
 #[test]
 fn only_members_announce_revocations_and_only_within_known_layouts() {
-    let cluster = Cluster::start(2);
+    // At a later level, node 1 would refuse these connections before it reads from them.
+    let cluster = Cluster::start_at_first_level(2);
     let authority =
         CertificateAuthority::load(&cluster.report.client.with_file_name("ca")).unwrap();
     let address = cluster.client_config().endpoints[0].parse().unwrap();

@@ -10,12 +10,16 @@ mod history;
 mod keyspace_plan;
 mod losses;
 mod machines;
+mod misplaced;
+mod move_nodes;
+mod move_plan;
 mod outage;
 mod plan;
 mod progress;
 mod recovery;
 mod refresh;
 mod replica_counts;
+mod sessions;
 mod stage;
 mod staged;
 mod stranded;
@@ -52,6 +56,7 @@ enum ClusterCommand {
     Replace(stage::ReplaceArgs),
     Weight(stage::WeightArgs),
     Relocate(stage::PlacementArgs),
+    Move(move_nodes::MoveArgs),
     Plan(plan::PlanArgs),
     Apply(apply::ApplyArgs),
     Revert(stage::RevertArgs),
@@ -72,6 +77,7 @@ impl ClusterAdminArgs {
             ClusterCommand::Replace(replace) => replace.run(format),
             ClusterCommand::Weight(weight) => weight.run(format),
             ClusterCommand::Relocate(relocate) => relocate.run(format),
+            ClusterCommand::Move(nodes) => nodes.run(format),
             ClusterCommand::Plan(plan) => plan.run(format),
             ClusterCommand::Apply(apply) => apply.run(format),
             ClusterCommand::Revert(revert) => revert.run(format),

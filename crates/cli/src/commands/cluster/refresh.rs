@@ -136,9 +136,10 @@ async fn refresh_membership(
     let mut responses = Vec::new();
     // Repeat until no new address appears, because a response can reveal further members.
     loop {
+        // The enrolled address of a member is outdated if it has moved.
         let candidates = enrolled
             .iter()
-            .filter(|n| !membership.is_removed(n.id))
+            .filter(|n| !membership.is_removed(n.id) && !membership.is_member(n.id))
             .filter(|node| config_file_name(dir, node).is_some());
         let mut addresses: Vec<_> = candidates
             .chain(&membership.members)

@@ -6,6 +6,7 @@ use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, NodeStatus};
 use quorate_ring::Layout;
 use serde_json::json;
 
+use super::misplaced::check_addresses;
 use super::outage::apply_layout;
 use super::progress;
 use crate::failure::Failure;
@@ -13,10 +14,13 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
+/// From this feature level, nodes refuse a peer that is not at its layout address.
+const ADDRESS_LEVEL: u32 = 2;
+
 /// Finalize a rolling upgrade by raising the feature level
 ///
 /// Enables features that the previous version does not support, so all nodes must run the new
-/// version. Downgrading is not possible afterwards. No data moves.
+/// version, each at its layout address. Downgrading is not possible afterwards. No data moves.
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
     #[command(flatten)]
@@ -43,6 +47,9 @@ impl UpgradeArgs {
                         newest.feature_level()
                     )),
                 };
+            }
+            if newest.feature_level() < ADDRESS_LEVEL && level >= ADDRESS_LEVEL {
+                check_addresses(&self.cluster.load()?, newest).await?;
             }
             let apply = ApplyLayoutRequest {
                 version: newest.version() + 1,

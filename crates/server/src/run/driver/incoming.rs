@@ -8,8 +8,8 @@ use quorate_access::audit::Actor;
 use quorate_gateway::RequestSource;
 use quorate_node::Input;
 use quorate_protocol::{
-    CertificateMessage, CertificateResponse, Flow, Hello, Message, Rejection, ReplicaRequest,
-    Request, Response,
+    AddressMessage, CertificateMessage, CertificateResponse, Flow, Hello, Message, Rejection,
+    ReplicaRequest, Request, Response,
 };
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
@@ -29,6 +29,11 @@ impl Driver {
         let bytes = frame.len() as u64;
         self.metrics.work.quic_received_bytes.inc_by(bytes);
         let generation = link.sender.peer_name().generation;
+        match AddressMessage::decode(frame) {
+            Some(Ok(message)) => return self.on_address_message(id, message),
+            Some(Err(error)) => return self.close_for_violation(id, &error.to_string()),
+            None => {}
+        }
         // The driver handles certificate messages itself, because the sans-I/O node knows nothing
         // of files and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
@@ -169,6 +174,7 @@ impl Driver {
                     sampler.record(Some(name), header.end_user(name), &body);
                 }
                 let allowed = authorized
+                    .and_then(|()| self.check_own_address(&body))
                     .and_then(|()| self.charge_request(id, link, &body, frame.len()))
                     .and_then(|share| Ok((share, reserve_response(link, &body)?)));
                 let actor = Actor::quic(name, link.sender.remote_address());

@@ -25,8 +25,7 @@ use quorate_node::{
     unsupported_feature_level,
 };
 use quorate_notify::BacklogTable;
-use quorate_protocol::HostCapacity;
-use quorate_protocol::Message;
+use quorate_protocol::{AddressChange, HostCapacity, Message};
 use quorate_report::LocalChecks;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
@@ -43,7 +42,9 @@ use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, FrontendRequest};
 use super::machine::Registration;
+use super::peers::address_book::AddressBook;
 use super::peers::clients::RequestLimits;
+use super::peers::dialback::Dialback;
 use super::peers::gossip::LocalGossipState;
 use super::removal::Removal;
 use super::saturated_flows::SaturatedFlows;
@@ -56,6 +57,7 @@ use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
 use crate::observe::top::Sampler;
 
+mod addresses;
 mod audit;
 mod client_limits;
 mod connections;
@@ -132,8 +134,14 @@ pub(crate) struct DriverConfig {
     /// The other nodes of the live layouts, with the addresses that these layouts list. Gossip does
     /// not change these addresses.
     pub(crate) layout_members: watch::Sender<Vec<NodeSpec>>,
-    /// The version of the latest layout, and this node's address in it. The gossip task subscribes
-    /// to them.
+    /// The addresses at which the members must run.
+    pub(crate) address_book: watch::Sender<AddressBook>,
+    /// Knows whether peers have found this process at its address.
+    pub(crate) dialback: Dialback,
+    /// The `advertise` setting.
+    pub(crate) advertise: Option<String>,
+    /// The version of the latest layout, and this node's address. The gossip task subscribes to
+    /// them.
     pub(crate) local_info: watch::Sender<LocalGossipState>,
     /// The frontend settings. Their per-client request limit also applies to QUIC clients.
     pub(crate) frontends: FrontendConfig,
@@ -211,6 +219,11 @@ pub(crate) struct Driver {
     extra_peers: SmallMap<NodeId, (NodeSpec, Instant)>,
     /// The other nodes of the cluster according to gossip, including nodes in no layout.
     gossip_members: Vec<Member>,
+    /// The latest move that an operator has sent. It is not stored: if the node restarts before a
+    /// layout has the new addresses, the operator repeats the command.
+    address_change: Option<AddressChange>,
+    /// Distinguishes this process from copies of the node.
+    run_id: u64,
     /// The layout computation in progress, if any.
     layout_task: JoinSet<LayoutJobResult>,
     /// Requests to apply a layout that are waiting for `layout_task`, with the time they started
@@ -293,6 +306,8 @@ impl Driver {
             peers: SmallMap::new(),
             extra_peers: SmallMap::new(),
             gossip_members: Vec::new(),
+            address_change: None,
+            run_id: rand::random(),
             layout_task: JoinSet::new(),
             held_applies: Vec::new(),
             deferred: Vec::new(),
@@ -620,10 +635,12 @@ impl Driver {
                 self.relayed.cancel_stale(None);
                 self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);
+                self.check_addresses();
                 self.removal.retry_failed_save();
                 self.check_decommission();
             }
             Event::RejectedAsRevoked => self.check_decommission(),
+            Event::Refused(peer) => self.on_refused_peer(&peer),
             Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
             Event::Closed(id, reason) => self.remove_connection(id, &reason),
             Event::Reload => {

@@ -14,6 +14,7 @@ use quorate_ring::{NodeId, NodeSpec};
 use super::Driver;
 use super::requests::try_deduct_queue_time;
 use super::roster::EXTRA_PEER_TIME;
+use super::warnings::PeerWarning;
 
 /// How long a new layout is held back until its new nodes are connected.
 const DEFER_TIME_MAX: Duration = Duration::from_millis(500);
@@ -23,6 +24,16 @@ impl Driver {
     /// are not connected yet, it is held back until they are. Once the layout is in use, writes
     /// must reach these nodes, and pending writes would fail without a connection.
     pub(super) fn handle_input_when_connected(&mut self, input: Input) {
+        if self.is_from_copied_cluster(&input) {
+            if self.warnings.should_log(PeerWarning::InvalidLayouts, "") {
+                tracing::error!(
+                    node = self.config.name,
+                    "ignoring a layout that moves all nodes; if this cluster has moved, repeat \
+                     `quorate cluster move`"
+                );
+            }
+            return;
+        }
         let now = Instant::now();
         let mut missing = BTreeSet::new();
         if let Some((version, nodes)) = newest_layout(&input)
@@ -49,6 +60,17 @@ impl Driver {
         } else {
             self.deferred.push((missing, now + DEFER_TIME_MAX, input));
         }
+    }
+
+    /// Whether a peer has sent the layout of a copy of this cluster.
+    fn is_from_copied_cluster(&self, input: &Input) -> bool {
+        let Input::Message(_, Message::Replica(..) | Message::Reply(..)) = input else {
+            return false;
+        };
+        newest_layout(input).is_some_and(|(version, nodes)| {
+            let book = self.config.address_book.borrow();
+            book.is_layout_of_copy(version, nodes)
+        })
     }
 
     /// Releases the deferred inputs whose nodes are now connected, or whose deadline has passed.

@@ -1,11 +1,11 @@
-//! Detects duplicate node identities: two processes that run with the files of one node.
+//! Detects restarted peers, and duplicates: two processes that run with the files of one node.
 //!
-//! A copy of a node's files includes the node's certificate, so both processes connect to the
-//! others as the same node. Responses then go to either process, and their storage reports
-//! contradict each other. To detect this, a node picks a random process id whenever it opens its
-//! store, and sends it on each connection (`CommitReport`). If a second id arrives from another
-//! address while the first process is still connected, the second process is rejected, unless it is
-//! the one that this node dialled.
+//! A node picks a random process id whenever it opens its store, and sends it on each connection
+//! (`CommitReport`). From feature level 2, `peers::dialback` refuses duplicates, so a second id
+//! means a restart.
+//!
+//! At level 1, if a second id arrives from another address while the first process is still
+//! connected, the second process is rejected, unless it is the one that this node dialled.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 use quorate_node::SmallMap;
 use quorate_protocol::{MaintenanceRequest, NonMember, ReplicaRequest};
 use quorate_ring::NodeId;
+use quorate_transport::Identity;
 
 use super::Driver;
 use super::warnings::PeerWarning;
-use crate::run::event::ConnectionId;
+use crate::run::event::{ConnectionId, RefusedPeer};
 
 /// Rejections of a duplicate process that are further apart than this are treated as separate
 /// incidents.
@@ -65,8 +66,8 @@ impl PeerProcessTable {
         self.known.remove(&id);
     }
 
-    /// Decides whether to accept a process as its node. `dialled` is the address of this node's
-    /// outbound connection to that peer, if there is one.
+    /// Decides whether to accept a process as its node. `dialled` is the address at which this node
+    /// has found that peer, if it has.
     fn check(
         &mut self,
         id: ConnectionId,
@@ -141,7 +142,12 @@ impl Driver {
         let Some(from) = address(id) else {
             return true;
         };
-        let dialled = self.connections.dialled(node).and_then(address);
+        let is_verified = self.config.address_book.borrow().is_enforced();
+        let dialled = if is_verified {
+            Some(from)
+        } else {
+            self.connections.dialled(node).and_then(address)
+        };
         let process = PeerProcess { node, open, from };
         let (rejected, accepted_at, rejected_at) = match self.processes.check(id, process, dialled)
         {
@@ -161,7 +167,7 @@ impl Driver {
             {
                 self.close_connection(id, "peer restarted");
             }
-        } else {
+        } else if !is_verified {
             self.processes.reject(node, rejected_at, Instant::now());
             let is_duplicate = self.duplicates().any(|(copied, _)| copied == node);
             if is_duplicate
@@ -179,6 +185,36 @@ impl Driver {
             }
         }
         rejected != id
+    }
+
+    /// Reports a process that is not at its node's address.
+    pub(super) fn on_refused_peer(&mut self, peer: &RefusedPeer) {
+        if peer.is_duplicate {
+            self.processes.reject(peer.node, peer.from, Instant::now());
+            // At level 1, this node may have dialled the duplicate at its observed address.
+            if let Some(id) = self.connections.dialled(peer.node)
+                && let Some(link) = self.connections.get(id)
+                && link.sender.remote_address() == peer.from
+            {
+                self.close_connection(id, &peer.reason);
+            }
+        }
+        let name = match self.peers.get(&peer.node) {
+            Some(name) => name.clone(),
+            None => Identity::Node(peer.node.0).to_string(),
+        };
+        if self
+            .warnings
+            .should_log(PeerWarning::DuplicateProcess, &name)
+        {
+            tracing::warn!(
+                node = self.config.name,
+                peer = name,
+                from = %peer.from,
+                reason = quorate_access::audit::bounded(&peer.reason),
+                "refused peer connection"
+            );
+        }
     }
 
     /// The processes that run with a copy of another node's files, by node.

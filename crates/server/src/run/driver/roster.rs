@@ -26,14 +26,24 @@ impl Driver {
         self.is_roster_stale = false;
         self.update_timers();
         let mut all: SmallMap<NodeId, NodeSpec> = SmallMap::new();
-        // Later layouts override the addresses of earlier ones.
         for layout in self.node.layouts().all() {
             all.extend(layout.nodes().iter().map(|spec| (spec.id, spec.clone())));
         }
-        let own = all.remove(&self.config.id);
+        all.remove(&self.config.id);
+        let book = self.build_address_book();
+        self.publish_address_book(&book);
+        for (_, spec) in all.iter_mut() {
+            if let Some(address) = book.address_of(spec.id) {
+                address.clone_into(&mut spec.quic);
+            }
+        }
+        let announced = match &self.config.advertise {
+            Some(advertised) if !book.is_enforced() => advertised,
+            _ => book.own_address(),
+        };
         self.config.local_info.send_replace(LocalGossipState {
             layout: self.layout_version(),
-            quic: own.map(|spec| spec.quic),
+            quic: announced.to_owned(),
         });
         let members: Vec<NodeSpec> = all.values().cloned().collect();
         self.config.layout_members.send_if_modified(|known| {
@@ -46,7 +56,8 @@ impl Driver {
             let spec = &before[before.binary_search_by_key(&node, |spec| spec.id).ok()?];
             self.connections.is_dialled(node).then(|| spec.quic.clone())
         };
-        gossip::update_roster(&mut all, &self.gossip_members, connected);
+        let keeps_addresses = book.is_authoritative();
+        gossip::update_roster(&mut all, &self.gossip_members, keeps_addresses, connected);
         for spec in self.config.roster.borrow().iter() {
             if !all.contains_key(&spec.id) && !self.extra_peers.contains_key(&spec.id) {
                 self.extra_peers
@@ -101,6 +112,9 @@ impl Driver {
     /// Describes what startup is still waiting for, apart from the conditions that the sans-I/O
     /// node tracks.
     fn pending_startup_step(&self) -> Option<String> {
+        if let Some(refusal) = self.config.dialback.own_refusal() {
+            return Some(refusal);
+        }
         if self.config.frontends.access.requires_token && !self.config.access.is_loaded() {
             return Some("loading client credentials".to_owned());
         }

@@ -3,8 +3,9 @@
 //!
 //! A connection shows the state of the peer more reliably than gossip, so the sans-I/O node learns
 //! only from connections which nodes are up or down. A suspicion only starts a probe. Gossip covers
-//! nodes without a connection to this one: nodes whose address changed, and nodes that are in no
-//! layout. Like the driver, this module contains no decisions; `quorate-gossip` makes them.
+//! nodes without a connection to this one: nodes that are in no layout, and members whose address
+//! this node does not know. Like the driver, this module contains no decisions; `quorate-gossip`
+//! makes them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{DatagramReceiver, Endpoint, ExpectedPeer, Identity, Sender, resolve};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::dialback::Dialback;
 use crate::observe::metrics::Metrics;
 use crate::run::event::{ConnectionId, Event, EventSender};
 
@@ -121,16 +123,13 @@ impl GossipTransport {
 pub(crate) struct LocalGossipState {
     /// The version of the latest layout that this node knows.
     pub(crate) layout: u64,
-    /// This node's address in that layout. `None` if the layout does not contain this node.
-    pub(crate) quic: Option<String>,
+    /// The address that this node announces.
+    pub(crate) quic: String,
 }
 
 /// The state and channels of the gossip task.
 pub(crate) struct GossipTask {
     pub(crate) core: Gossip,
-    /// Whether the configuration sets this node's advertised address, which then overrides the
-    /// address in the layout.
-    pub(crate) is_advertised: bool,
     pub(crate) transport: GossipTransport,
     pub(crate) events: EventSender,
     pub(crate) metrics: Arc<Metrics>,
@@ -145,7 +144,6 @@ pub(crate) async fn run(
 ) {
     let GossipTask {
         mut core,
-        is_advertised,
         transport,
         events,
         metrics,
@@ -171,9 +169,7 @@ pub(crate) async fn run(
             }
             Ok(()) = local_info.changed() => {
                 let LocalGossipState { layout, quic } = local_info.borrow_and_update().clone();
-                if !is_advertised && let Some(quic) = quic {
-                    core.handle(origin.elapsed(), Input::Moved(quic), &mut out);
-                }
+                core.handle(origin.elapsed(), Input::Moved(quic), &mut out);
                 Input::Layout(layout)
             }
             _ = &mut leave => {
@@ -205,9 +201,11 @@ pub(crate) async fn run(
     }
 }
 
-/// Dials the seeds periodically. Any reachable seed supplies all peer addresses.
+/// Dials the seeds periodically. Any reachable seed supplies all peer addresses. A node that
+/// ignores such addresses dials no seeds: in a copied cluster, they may lead to the original.
 pub(crate) async fn dial_seeds(
     endpoint: Endpoint,
+    dialback: Dialback,
     seeds: Vec<String>,
     transport: GossipTransport,
     events: EventSender,
@@ -217,8 +215,11 @@ pub(crate) async fn dial_seeds(
     loop {
         let is_alone = transport.routes.borrow().is_empty();
         for seed in &seeds {
+            if dialback.book().is_authoritative() {
+                break;
+            }
             if let Err(reason) =
-                exchange_with_seed(&endpoint, seed, &mut own, &transport, &events).await
+                exchange_with_seed(&endpoint, &dialback, seed, &mut own, &transport, &events).await
             {
                 tracing::debug!(seed, reason, "failed to connect to seed");
             }
@@ -236,6 +237,7 @@ pub(crate) async fn dial_seeds(
 /// address that turned out to be this node.
 async fn exchange_with_seed(
     endpoint: &Endpoint,
+    dialback: &Dialback,
     seed: &str,
     own: &mut Option<SocketAddr>,
     transport: &GossipTransport,
@@ -268,7 +270,11 @@ async fn exchange_with_seed(
         if is_known {
             return Ok(());
         }
-        let (sender, receiver) = connection.split();
+        let accepted = dialback
+            .claim(connection)
+            .await
+            .map_err(|error| error.to_string())?;
+        let (sender, receiver) = accepted.connection.split();
         let gossip =
             transport.exchange_gossip(events.next_connection_id(), &sender, receiver.datagrams());
         let _ = tokio::time::timeout(SEED_CONNECTION_TIME, async {
@@ -289,9 +295,11 @@ const NON_MEMBERS_MAX: usize = 64;
 
 /// Updates the addresses in a roster from gossip, and adds running nodes that are in no layout. A
 /// connected node keeps the address at which it was reached, because that address is known to work.
+/// With `keeps_addresses`, the nodes that are already in the roster stay unchanged.
 pub(crate) fn update_roster(
     roster: &mut SmallMap<NodeId, NodeSpec>,
     members: &[Member],
+    keeps_addresses: bool,
     connected: impl Fn(NodeId) -> Option<String>,
 ) {
     let mut non_members = SmallMap::new();
@@ -304,6 +312,7 @@ pub(crate) fn update_roster(
             continue;
         };
         match roster.get_mut(&identity.node) {
+            Some(_) if keeps_addresses => {}
             Some(spec) => spec.quic = quic,
             None if *state != State::Down => {
                 let spec = NodeSpec {

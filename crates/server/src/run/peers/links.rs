@@ -3,19 +3,19 @@
 //!
 //! A node sends requests on the connections that it dialled, and the responses come back on the
 //! same connection. Two nodes therefore have two connections, and need not agree on which of them
-//! to keep.
+//! to keep. Each connection begins with a verification of the dialler's address (`dialback`).
 
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use quorate_node::SmallMap;
 use quorate_protocol::Backoff;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    Acceptor, Connection, DialError, DiscoveryError, Endpoint, ExpectedPeer, Identity, Receiver,
-    Sender,
+    Acceptor, Connection, DialError, DiscoveryError, Endpoint, ExpectedPeer, Identity,
 };
 use rand::RngExt;
 use tokio::sync::mpsc::UnboundedSender;
@@ -23,14 +23,20 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::clients::ClientLimits;
-use super::gossip::{GossipTransport, LocalGossipState};
+use super::dialback::{ClaimError, Dialback, Refusal};
+use super::gossip::GossipTransport;
 use crate::observe::sibling_log::SiblingLog;
 use crate::run::access::CredentialCache;
-use crate::run::event::{ConnectionId, Direction, Event, EventSender};
+use crate::run::event::{ConnectionId, Direction, Event, EventSender, RefusedPeer};
 
 /// The exponential backoff between dial attempts. With a lower minimum, a dead node would cost its
 /// peers a CPU core. With a higher maximum, they would take seconds to notice that it is back.
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
+
+/// The backoff after a peer has refused this process. It is longer, because each attempt of a copy
+/// costs the original cluster two handshakes. A peer that finds this node again dials it, which
+/// ends the pause.
+const REFUSED_BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
 
 /// A node that is unreachable for this long is logged. Earlier warnings would be noise, because no
 /// node is reachable when a cluster starts.
@@ -76,25 +82,6 @@ impl ReconnectPolicy {
     }
 }
 
-/// The node addresses according to the live layouts.
-#[derive(Clone)]
-pub(crate) struct LayoutAddresses {
-    pub(crate) me: NodeId,
-    pub(crate) own: watch::Receiver<LocalGossipState>,
-    pub(crate) others: watch::Receiver<Vec<NodeSpec>>,
-}
-
-impl LayoutAddresses {
-    fn layout_address(&self, node: NodeId) -> Option<String> {
-        if node == self.me {
-            return self.own.borrow().quic.clone();
-        }
-        let others = self.others.borrow();
-        let spec = others.iter().find(|spec| spec.id == node)?;
-        Some(spec.quic.clone())
-    }
-}
-
 /// Keeps a connection open to each node in the roster. Never returns, but propagates panics.
 pub(crate) async fn maintain_connections(
     endpoint: Endpoint,
@@ -102,7 +89,7 @@ pub(crate) async fn maintain_connections(
     redials: ReconnectPolicy,
     transport: GossipTransport,
     mut roster: watch::Receiver<Vec<NodeSpec>>,
-    addresses: LayoutAddresses,
+    dialback: Dialback,
     log: SiblingLog,
 ) {
     let mut dials = JoinSet::new();
@@ -123,7 +110,7 @@ pub(crate) async fn maintain_connections(
                     endpoint.clone(),
                     events.clone(),
                     spec.clone(),
-                    addresses.clone(),
+                    dialback.clone(),
                     redials.clone(),
                     transport.clone(),
                     log.clone(),
@@ -155,7 +142,7 @@ async fn maintain_connection(
     endpoint: Endpoint,
     events: EventSender,
     peer: NodeSpec,
-    addresses: LayoutAddresses,
+    dialback: Dialback,
     redials: ReconnectPolicy,
     transport: GossipTransport,
     log: SiblingLog,
@@ -171,7 +158,7 @@ async fn maintain_connection(
     let mut was_connected = false;
     loop {
         let attempt = tokio::select! {
-            attempt = dial(&endpoint, &peer, &addresses, &transport) => attempt,
+            attempt = dial(&endpoint, &peer, &dialback, &transport) => attempt,
             // Restart the dial, because the peer has just dialled this node and is therefore up.
             // The current dial may have lost its first packets, and be a second away from
             // retransmitting.
@@ -182,19 +169,37 @@ async fn maintain_connection(
         };
         may_restart = true;
         drop(permit);
+        let attempt = match attempt {
+            Ok(connection) => dialback.claim(connection).await,
+            Err(error) => {
+                if let ConnectError::Find(DiscoveryError::Dial(DialError::Revoked { .. })) = error {
+                    events.push(Event::RejectedAsRevoked);
+                }
+                Err(ClaimError::Connection(error.to_string()))
+            }
+        };
+        dialback.record_dial(peer.id, attempt.as_ref().err());
+        let backoff = match attempt {
+            Err(ClaimError::Refused(_)) => REFUSED_BACKOFF,
+            _ => BACKOFF,
+        };
         match attempt {
-            Ok(connection) => {
+            Ok(accepted) => {
                 let began = Instant::now();
                 logged = None;
                 was_connected = true;
                 let id = events.next_connection_id();
-                let (sender, receiver) = connection.split();
-                events.push(Event::Opened(
+                let sender = accepted.connection.sender();
+                events.push(Event::Opened(id, Direction::Dialled(peer.id), sender));
+                read(
+                    &events,
+                    &transport,
                     id,
-                    Direction::Dialled(peer.id),
-                    sender.clone(),
-                ));
-                read(&events, &transport, id, sender, receiver).await;
+                    accepted.connection,
+                    accepted.frames,
+                )
+                .await;
+                drop(accepted.token);
                 disconnected_since = Instant::now();
                 // A connection that breaks immediately must not reset the backoff.
                 if began.elapsed() > BACKOFF.max {
@@ -202,10 +207,6 @@ async fn maintain_connection(
                 }
             }
             Err(reason) => {
-                if let ConnectError::Find(DiscoveryError::Dial(DialError::Revoked { .. })) = reason
-                {
-                    events.push(Event::RejectedAsRevoked);
-                }
                 let reason = reason.to_string();
                 tracing::debug!(peer = peer.name, reason, "dial failed");
                 if disconnected_since.elapsed() > WARN_AFTER
@@ -226,7 +227,7 @@ async fn maintain_connection(
         // lockstep.
         let jitter = rand::rng().random_range(0.5..=1.0);
         let pause = async {
-            tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(jitter)).await;
+            tokio::time::sleep(backoff.next(&mut retries).mul_f64(jitter)).await;
             // A peer that is probably up needs no retry permit, so it does not queue behind dead
             // peers.
             let is_recent = was_connected && disconnected_since.elapsed() < RECENT_LOSS;
@@ -254,32 +255,35 @@ async fn wait_for_inbound_dial(redial: &Notify) {
 enum ConnectError {
     #[error(transparent)]
     Find(#[from] DiscoveryError),
-    #[error("{source} (observed address {seen} also unreachable); set `advertise` on the peer")]
+    #[error("{source} (observed address {seen} also unreachable); run `quorate cluster move`")]
     WrongAddress {
         seen: SocketAddr,
         source: DiscoveryError,
     },
 }
 
-/// Dials a node. It tries the address in the roster first, then the address in the layout, because
-/// gossip may be outdated or wrong. Finally it tries the address from which the node is connected
-/// to this one. This works even if the port was changed in the node's configuration, because a node
-/// dials from the port on which it listens.
+/// Dials a node at the address in the roster, and then at the one in the layout if gossip has
+/// reported another.
+///
+/// At feature level 1, it finally tries the address from which the node is connected to this one.
+/// This works even if the port was changed in the node's configuration, because a node dials from
+/// the port on which it listens.
 async fn dial(
     endpoint: &Endpoint,
     peer: &NodeSpec,
-    addresses: &LayoutAddresses,
+    dialback: &Dialback,
     transport: &GossipTransport,
 ) -> Result<Connection, ConnectError> {
-    let address_of = |node| addresses.layout_address(NodeId(node));
-    let mut found = endpoint.find(peer.id.0, &peer.quic, address_of).await;
-    if let (Err(_), Some(address)) = (
-        &found,
-        addresses
-            .layout_address(peer.id)
-            .filter(|a| *a != peer.quic),
-    ) {
-        found = endpoint.find(peer.id.0, &address, address_of).await;
+    let mut found = dialback.find(peer.id, &peer.quic).await;
+    let in_layout = dialback.book().address_of(peer.id).map(str::to_owned);
+    if found.is_err()
+        && let Some(address) = in_layout
+        && address != peer.quic
+    {
+        found = dialback.find(peer.id, &address).await;
+    }
+    if dialback.book().is_enforced() {
+        return Ok(found?);
     }
     let (failure, seen) = match (found, transport.connected_address(peer.id)) {
         (Err(failure), Some(seen)) => (failure, seen),
@@ -296,8 +300,8 @@ async fn dial(
                 peer = peer.name,
                 configured = peer.quic,
                 found = %seen,
-                "advertised peer address unreachable, using observed address; set `advertise` \
-                 on the peer to allow client connections"
+                "peer address unreachable, using observed address; run `quorate cluster move` to \
+                 allow client connections"
             );
             Ok(connection)
         }
@@ -311,62 +315,101 @@ async fn dial(
 /// The task that reads one accepted connection to its end.
 pub(crate) type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// What the readers of inbound connections share.
+#[derive(Clone)]
+pub(crate) struct Inbound {
+    pub(crate) events: EventSender,
+    pub(crate) redials: ReconnectPolicy,
+    pub(crate) transport: GossipTransport,
+    pub(crate) dialback: Dialback,
+}
+
 /// Accepts connections until the endpoint is closed. Each connection's reader is sent to another
 /// task, because the readers must outlive this task.
 pub(crate) async fn accept(
     mut acceptor: Acceptor,
-    events: EventSender,
-    redials: ReconnectPolicy,
-    transport: GossipTransport,
+    inbound: Inbound,
     access: CredentialCache,
     mut clients: ClientLimits,
     readers: UnboundedSender<ReaderTask>,
 ) {
     while let Some(connection) = acceptor.accept().await {
-        let id = events.next_connection_id();
-        let (sender, receiver) = connection.split();
-        let client = match sender.peer() {
-            Identity::Node(peer) => {
-                redials.notify(NodeId(*peer));
-                None
-            }
-            Identity::Client(name) => match clients.admit(name, &sender, &access) {
-                None => continue,
-                admitted => admitted,
-            },
-        };
-        let direction = Direction::Accepted(sender.peer().clone());
-        events.push(Event::Opened(id, direction, sender.clone()));
-        let events = events.clone();
-        let transport = transport.clone();
-        let access = access.clone();
-        let reader = Box::pin(async move {
-            if let Identity::Client(name) = sender.peer() {
+        let inbound = inbound.clone();
+        let reader: ReaderTask = match connection.peer().clone() {
+            Identity::Node(_) => Box::pin(read_from_node(inbound, connection)),
+            Identity::Client(name) => {
+                let (sender, receiver) = connection.split();
+                let Some(client) = clients.admit(&name, &sender, &access) else {
+                    continue;
+                };
+                let id = inbound.events.next_connection_id();
                 let generation = sender.peer_name().generation;
-                access.refresh_for_client(name, generation).await;
+                let direction = Direction::Accepted(sender.peer().clone());
+                inbound.events.push(Event::Opened(id, direction, sender));
+                let access = access.clone();
+                Box::pin(async move {
+                    access.refresh_for_client(&name, generation).await;
+                    inbound.dialback.wait_for_first_dials().await;
+                    client.read(&inbound.events, id, receiver).await;
+                })
             }
-            match client {
-                Some(client) => client.read(&events, id, receiver).await,
-                None => read(&events, &transport, id, sender, receiver).await,
-            }
-        });
+        };
         if readers.send(reader).is_err() {
             return;
         }
     }
 }
 
-/// Queues the frames of a connection until it ends, and then reports the reason. Also carries
-/// gossip over the connection.
+/// Verifies the address of a node that has dialled this one, and then reads its connection.
+async fn read_from_node(inbound: Inbound, mut connection: Connection) {
+    let Some(mut check) = inbound.dialback.read_opening(&mut connection).await else {
+        return;
+    };
+    let events = &inbound.events;
+    let node = check.node();
+    let from = connection.remote_address();
+    let report = |refusal: Refusal| {
+        events.push(Event::Refused(RefusedPeer {
+            node,
+            from,
+            is_duplicate: matches!(refusal, Refusal::Duplicate(_)),
+            reason: refusal.to_string(),
+        }));
+    };
+    inbound.redials.notify(node);
+    if let Err(refusal) = check.admit(&connection).await {
+        return report(refusal);
+    }
+    let id = events.next_connection_id();
+    let sender = connection.sender();
+    let direction = Direction::Accepted(sender.peer().clone());
+    events.push(Event::Opened(id, direction, sender.clone()));
+    let mut reading = pin!(read(events, &inbound.transport, id, connection, Vec::new()));
+    tokio::select! {
+        () = &mut reading => {}
+        refusal = check.wait_for_refusal() => {
+            sender.close(&refusal.to_string());
+            report(refusal);
+            reading.await;
+        }
+    }
+}
+
+/// Queues `first` and the further frames of a connection until it ends, and then reports the
+/// reason. Also carries gossip over the connection.
 async fn read(
     events: &EventSender,
     transport: &GossipTransport,
     id: ConnectionId,
-    sender: Sender,
-    mut receiver: Receiver,
+    connection: Connection,
+    first: Vec<Bytes>,
 ) {
+    let (sender, mut receiver) = connection.split();
     let gossip = transport.exchange_gossip(id, &sender, receiver.datagrams());
     let frames = async {
+        if !first.is_empty() && !events.push_frames(id, first).await {
+            return false;
+        }
         while let Some(frames) = receiver.recv().await {
             if !events.push_frames(id, frames).await {
                 return false;

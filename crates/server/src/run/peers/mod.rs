@@ -1,5 +1,8 @@
 //! Peer discovery and connection management.
 
+pub(crate) mod address_book;
 pub(crate) mod clients;
+pub(crate) mod dialback;
 pub(crate) mod gossip;
 pub(crate) mod links;
+mod own_address;
