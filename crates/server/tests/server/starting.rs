@@ -81,12 +81,12 @@ fn a_layout_file_of_an_unknown_level_is_rejected_and_not_stored() {
     let (_dir, report) = made(1);
     let file = &report.nodes[0].config;
     let layout = load(file).layout;
-    edit(&layout, "\"level\":1", "\"level\":2");
+    edit(&layout, "\"level\":2", "\"level\":3");
     let words = rejection(file);
     for advice in ["install the version of the other nodes", "quorate init"] {
         assert!(words.contains(advice), "{words}");
     }
-    edit(&layout, "\"level\":2", "\"level\":1");
+    edit(&layout, "\"level\":3", "\"level\":2");
     RunningNode::start(load(file)).unwrap().stop().unwrap();
 }
 
