@@ -40,6 +40,8 @@ pub enum TargetScenario {
     /// A node is cut off from the coordinator of a bucket change, and lists the buckets for a
     /// backup (decision 9).
     BucketCuts,
+    /// The puts of deleted keys reach a replica between the rescans of a listing.
+    LatePuts,
     /// Operation ids expire while a replica that has counted them is cut off (decision 65).
     ExpiredIds,
     /// The ids of duplicated increments fill a counter's budget (decision 65).
@@ -100,6 +102,7 @@ impl TargetScenario {
             },
             TargetScenario::WrongRegion
             | TargetScenario::BucketCuts
+            | TargetScenario::LatePuts
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls => FaultModel::none(),
             // Lose merges, so that a write often misses the previous one, and timestamps decide.
@@ -174,6 +177,7 @@ impl TargetScenario {
             },
             TargetScenario::ExpiredIds
             | TargetScenario::BucketCuts
+            | TargetScenario::LatePuts
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls
             | TargetScenario::WrongClock => OperationMix::default(),
@@ -190,6 +194,7 @@ impl TargetScenario {
         matches!(
             self,
             TargetScenario::LateMerges
+                | TargetScenario::LatePuts
                 | TargetScenario::MissedExtensions
                 | TargetScenario::MissedOverwrites
                 | TargetScenario::Zombies

@@ -61,6 +61,7 @@ mod lifecycle;
 mod limits;
 mod linearizable;
 mod listing;
+mod listing_rescans;
 mod local_quorums;
 mod logging;
 mod machines;

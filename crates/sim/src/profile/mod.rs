@@ -348,7 +348,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 43] = [
+    pub const ALL: [Profile; 44] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -389,6 +389,7 @@ impl Profile {
         Profile::focused(TargetScenario::WrongClock),
         Profile::focused(TargetScenario::BucketUpdates),
         Profile::focused(TargetScenario::BucketCuts),
+        Profile::focused(TargetScenario::LatePuts),
         Profile::focused(TargetScenario::ExpiredIds),
         Profile::focused(TargetScenario::Duplicates),
         Profile::focused(TargetScenario::MissedFirstTtls),
@@ -446,6 +447,12 @@ impl Profile {
             TargetScenario::BucketCuts => Profile {
                 name: "bucket-cuts",
                 nodes: (3, 8),
+                ..small
+            },
+            TargetScenario::LatePuts => Profile {
+                name: "late-puts",
+                nodes: (4, 4),
+                partitions: 1,
                 ..small
             },
             TargetScenario::ExpiredIds => Profile {

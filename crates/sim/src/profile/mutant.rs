@@ -47,6 +47,8 @@ pub enum Mutant {
     IgnoreConditions,
     /// A listing queries only one replica per partition, regardless of `r`.
     ListOne,
+    /// After its last rescan, a listing shows new keys that another replica may know to be deleted.
+    ShowUnconfirmedKeys,
     /// Replicated values expire later than the original (against rule R16).
     ExtendTtl,
     /// Replicated values lose their expiry time, so nodes return expired values (against rule R16).
@@ -350,6 +352,7 @@ impl Mutant {
             | Mutant::ForwardProposedDrops
             | Mutant::ListOwnBuckets
             | Mutant::HideMissingTables => Profile::focused(TargetScenario::BucketCuts),
+            Mutant::ShowUnconfirmedKeys => Profile::focused(TargetScenario::LatePuts),
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

@@ -39,6 +39,7 @@ use crate::workloads::first_ttls::FirstTtlWorkload;
 use crate::workloads::flood::OverloadWorkload;
 use crate::workloads::keyspaces::KeyspaceWorkload;
 use crate::workloads::large_collections::LargeCollectionWorkload;
+use crate::workloads::late_puts::LatePutWorkload;
 use crate::workloads::ledger::LedgerWorkload;
 use crate::workloads::linearizable::{LinearizableWorkload, LockWorkload};
 use crate::workloads::redis::RedisWorkload;
@@ -77,6 +78,8 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         actors.add_workload(BucketCutWorkload::new(seed));
     } else if profile.focus.is_some() && profile.linearizable {
         actors.add_workload(LinearizableWorkload::new(linearizable_rng));
+    } else if profile.focus == Some(TargetScenario::LatePuts) {
+        actors.add_workload(LatePutWorkload::new(seed));
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {

@@ -18,6 +18,7 @@ pub(crate) mod first_ttls;
 pub(crate) mod flood;
 pub(crate) mod keyspaces;
 pub(crate) mod large_collections;
+pub(crate) mod late_puts;
 pub(crate) mod ledger;
 pub(crate) mod linearizable;
 mod log;

@@ -344,6 +344,13 @@ fn invariants_hold_with_a_focus() {
 
 #[test]
 #[ignore = "slow"]
+fn listings_show_no_deleted_key_whose_put_arrives_late() {
+    let profile = Profile::focused(TargetScenario::LatePuts);
+    first_seeds_hold(4, &profile, &["page ended before an unconfirmed key"]);
+}
+
+#[test]
+#[ignore = "slow"]
 fn bucket_changes_and_listings_survive_cut_links() {
     let profile = Profile::focused(TargetScenario::BucketCuts);
     let sometimes = ["bucket forwarding checked", "bucket listing warned"];

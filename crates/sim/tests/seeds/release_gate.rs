@@ -43,6 +43,7 @@ test_mutants! {
     HideMissingTables
     IgnoreConditions
     ListOne
+    ShowUnconfirmedKeys
     ExtendTtl
     LoseTtl
     SkipHintFlush

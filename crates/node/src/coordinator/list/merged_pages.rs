@@ -23,6 +23,28 @@ pub(crate) struct ReplicaPage {
     pub(crate) scanned: ScanPage,
 }
 
+/// Ends the pages of one partition at their last key before `key`. Returns `false`, and changes
+/// nothing, if they have no such key.
+pub(crate) fn try_end_before(pages: &mut [ReplicaPage], key: &[u8], range: &KeyRange) -> bool {
+    let last = pages
+        .iter()
+        .flat_map(|page| &page.scanned.entries)
+        .map(|entry| entry.key.clone())
+        .filter(|earlier| range.order(earlier, key).is_lt())
+        .max_by(|a, b| range.order(a, b));
+    let Some(last) = last else {
+        return false;
+    };
+    for ReplicaPage { scanned, .. } in pages {
+        scanned
+            .entries
+            .retain(|entry| range.order(&entry.key, &last).is_le());
+        let horizons = scanned.upto.take().into_iter().chain([last.clone()]);
+        scanned.upto = horizons.min_by(|a, b| range.order(a, b));
+    }
+    true
+}
+
 /// The merged pages of several partitions.
 #[derive(Debug)]
 pub(crate) struct MergedPages {

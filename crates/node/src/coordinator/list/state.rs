@@ -11,8 +11,9 @@
 //! individual keys instead could expose part of a later batch.
 //!
 //! In a rescan, a replica also returns the tombstones of the keys that the first scans found. If a
-//! new key has appeared since, another replica may know that it was deleted, so the partition is
-//! scanned once more.
+//! new key has appeared on only some replicas since, another one may know that it was deleted. Such
+//! a key is *unconfirmed*: the page can neither show nor omit it, so the partition is scanned once
+//! more. After [`RESCANS_MAX`] rescans, the page ends before that key instead.
 //!
 //! A scan may stop early, and reports the last key up to which it is complete. The page ends at the
 //! earliest such key.
@@ -31,14 +32,14 @@ use quorate_protocol::{
 use quorate_ring::{NodeId, Partition};
 
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
-use crate::coordinator::list::merged_pages::{MergedPages, ReplicaPage};
+use crate::coordinator::list::merged_pages::{MergedPages, ReplicaPage, try_end_before};
 use crate::coordinator::list::query::ListQuery;
 use crate::replica::read::scan::{KeyRange, NO_VALUE};
 use crate::replica::units::page_bytes;
 use crate::small_map::SmallMap;
 
-/// The maximum number of rescans per partition. If new keys still appear after that, the page
-/// includes them, although some may have been deleted.
+/// The number of rescans per partition after which a page ends before an unconfirmed key. If no key
+/// precedes it, there is no cursor to return, and the rescans continue until the deadline.
 const RESCANS_MAX: u32 = 4;
 
 /// One partition of a listing.
@@ -115,16 +116,21 @@ impl PartitionScan {
         )
     }
 
-    /// Whether the replicas' `pages` disagree about a key that has appeared since the last scan. A
-    /// replica that lacks such a key may have its tombstone.
-    fn pages_differ_in_new_keys(&self, pages: &[ReplicaPage]) -> bool {
+    /// Returns the first unconfirmed key: one that has appeared since the last scan, but not in all
+    /// `pages`. A replica that lacks such a key may have its tombstone.
+    fn first_unconfirmed_key(&self, pages: &[ReplicaPage], range: &KeyRange) -> Option<Bytes> {
         let known: BTreeSet<&Bytes> = self.disputed.iter().flatten().collect();
-        let mut new_keys_per_page = pages.iter().map(|page| {
-            let keys = page.scanned.entries.iter().map(|entry| &entry.key);
-            keys.filter(|key| !known.contains(key)).cloned().collect()
-        });
-        let first: Option<Vec<Bytes>> = new_keys_per_page.next();
-        new_keys_per_page.any(|keys| Some(keys) != first)
+        let mut pages_per_new_key: BTreeMap<&Bytes, usize> = BTreeMap::new();
+        for entry in pages.iter().flat_map(|page| &page.scanned.entries) {
+            if !known.contains(&entry.key) {
+                *pages_per_new_key.entry(&entry.key).or_default() += 1;
+            }
+        }
+        pages_per_new_key
+            .into_iter()
+            .filter(|(_, count)| *count < pages.len())
+            .map(|(key, _)| key.clone())
+            .min_by(|a, b| range.order(a, b))
     }
 }
 
@@ -535,8 +541,8 @@ impl ListState {
     }
 
     /// Merges each disputed partition's pages into a response, and returns the repairs. Call this
-    /// once the quorum is reached. Pages that differ in new keys are recorded unmerged, so that
-    /// [`ListState::assemble_page`] detects the mismatch.
+    /// once the quorum is reached. Pages with an unconfirmed key are either shortened, or recorded
+    /// unmerged, so that [`ListState::assemble_page`] detects the mismatch.
     ///
     /// # Errors
     /// If a record cannot be decoded.
@@ -550,7 +556,12 @@ impl ListState {
         let mut settled = BTreeSet::new();
         for (index, mut pages) in parts {
             let part = &self.parts[index];
-            if part.rescans < RESCANS_MAX && part.pages_differ_in_new_keys(&pages) {
+            let range = &self.query.range;
+            let is_confirmed = match part.first_unconfirmed_key(&pages, range) {
+                Some(key) => part.rescans >= RESCANS_MAX && try_end_before(&mut pages, &key, range),
+                None => true,
+            };
+            if !is_confirmed {
                 for ReplicaPage { scanned, .. } in &mut pages {
                     scanned.entries.retain(|entry| entry.digest != NO_VALUE);
                 }
