@@ -9,6 +9,7 @@
 
 mod access;
 mod audit;
+mod backup_copies;
 mod backups;
 mod bench;
 mod blocked_log;

@@ -14,13 +14,16 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
 use crate::file::RunWriter;
+use crate::lineage::{Receipt, random_id};
 use crate::manifest::{
     BucketManifest, COMPLETE, DATA, FileInfo, KeyPosition, Manifest, UNFINISHED,
 };
 use crate::merge::{BackupRecord, MergeReader};
+use crate::position::Position;
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
 use crate::read::{ClusterReader, KeyUpdate, KeyVersion};
+use crate::receipts::{self, ReceiptStore};
 use crate::repository::{Repository, damaged};
 use crate::retries::ATTEMPTS_MAX;
 use crate::series::series_id;
@@ -79,6 +82,9 @@ pub struct CreateSummary {
     /// Whether the location had no earlier backup of this cluster. Unless this really is the first
     /// backup, the location is wrong: for example, the mount point of an unmounted file system.
     pub is_first: bool,
+    /// Whether this backup has started a new history, because the cluster has not made the latest
+    /// backup of any other. The cluster was then copied or reverted, or is itself a copy.
+    pub is_new_history: bool,
     /// The error of each bucket in [`Manifest::missing`].
     pub failures: BTreeMap<String, Error>,
 }
@@ -88,6 +94,9 @@ pub struct CreateSummary {
 ///
 /// If the repository has an earlier backup, only the keys changed since then are uploaded. If the
 /// previous backup was interrupted, it is resumed. Dropping the future interrupts the backup.
+///
+/// If a copy of the cluster has made the latest backup, a full backup starts a new
+/// [history](crate::HistoryId).
 ///
 /// A bucket that cannot be read is left out, and the backup is then
 /// [partial](Manifest::is_partial).
@@ -113,47 +122,64 @@ async fn run(
     progress: &Progress,
 ) -> Result<CreateSummary, Error> {
     let layout = client.layout();
-    let cluster = layout.cluster().to_string();
     let partitions = layout.partitions();
-    let last = Manifest::latest(repository, &cluster).await?;
-    progress.set_keys_expected(last.as_ref().map_or(0, Manifest::keys));
+    let position = Position::find(client, repository, options.attempts).await?;
+    let previous = position.latest.as_ref().or(position.foreign.as_ref());
+    progress.set_keys_expected(previous.map_or(0, Manifest::keys));
     // Take the start time first, so that the list has every bucket that was written before it.
     let now = repository.now_ms();
     let MergedBuckets {
         buckets,
         may_lack_buckets,
     } = all_buckets(client).await?;
-    let series = series_id(client, last.as_ref(), options.attempts).await?;
-    let is_first = last.is_none();
-    let number = last.as_ref().map_or(0, |last| last.number) + 1;
-    let unfinished = Manifest::unfinished(repository, &cluster, number)
-        .await?
-        .filter(|unfinished| {
-            let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
-            // Resume only a backup that skipped no buckets. Otherwise, start over, because the
-            // skipped buckets may be reachable now.
-            let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
-            let is_same_source = unfinished.series == series && unfinished.partitions == partitions;
-            age < RESUME_AGE_MAX && !options.full && is_whole && is_same_source
-        });
+    let series = series_id(client, previous, options.attempts).await?;
+    let store = ReceiptStore::new(client, options.attempts);
+    let unfinished = position.unfinished(&store, repository).await?;
+    let attempt = store.begin_attempt().await;
+    // Whether the files of another backup may be reused. Versions before 0.4 could store a value
+    // with the version of a later one. A backup that was not recorded in the cluster may be a
+    // copy's, whose versions stand for other values.
+    let is_reusable = |backup: &Manifest, is_recorded: bool| {
+        let is_trusted = is_recorded || (attempt.is_none() && backup.lineage.is_some());
+        is_trusted && backup.partitions == partitions && !options.full
+    };
+    let unfinished = unfinished.filter(|unfinished| {
+        let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
+        // Resume only a backup that skipped no buckets. Otherwise, start over, because the skipped
+        // buckets may be reachable now.
+        let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
+        age < RESUME_AGE_MAX
+            && is_whole
+            && unfinished.series == series
+            && is_reusable(unfinished, unfinished.attempt.is_some())
+    });
     let unfinished = match unfinished {
         Some(manifest) if has_all_files(repository, &manifest, None).await? => Some(manifest),
         _ => None,
     };
     let is_continued = unfinished.is_some();
     let new_manifest = |runs| {
-        let mut manifest = Manifest::new(cluster.clone(), number, partitions, now, runs);
+        let history = position.history.clone();
+        let mut manifest = Manifest::new(history, position.number(), partitions, now, runs);
         manifest.series.clone_from(&series);
         manifest.machines = machines_per_region(&layout);
+        manifest.address = layout.nodes().first().map(|node| node.quic.clone());
         manifest
     };
     let manifest = unfinished.unwrap_or_else(|| {
-        let last = last.filter(|last| last.partitions == partitions && !options.full);
+        let last = position
+            .latest
+            .as_ref()
+            .filter(|last| is_reusable(last, last.has_own_receipt()));
         new_manifest(last.map_or_else(Vec::new, |last| last.reusable_runs().to_vec()))
     });
     let write = async |mut manifest: Manifest| {
         // A resumed backup keeps the warning, because it does not return to earlier buckets.
         manifest.may_lack_buckets |= may_lack_buckets;
+        manifest.lacks_region = position.lacks_region;
+        manifest.lineage = Some(position.lineage.clone());
+        manifest.receipt = position.base_receipt();
+        manifest.attempt = attempt;
         let source = ClusterReader {
             client: client.clone(),
             layout: client.layout(),
@@ -161,7 +187,10 @@ async fn run(
             lacks_region: Arc::new(AtomicBool::new(false)),
             attempts: options.attempts,
         };
-        write_backup(source, repository, progress, &buckets, manifest).await
+        let (mut manifest, failures) =
+            write_backup(source, repository, progress, &buckets, manifest).await?;
+        complete(&store, repository, position.lineage.id, &mut manifest).await?;
+        Ok((manifest, failures))
     };
     let written = match write(manifest).await {
         // A file of the previous backup is damaged, so fall back to a full backup.
@@ -171,7 +200,8 @@ async fn run(
     written.map(|(manifest, failures)| CreateSummary {
         manifest,
         is_continued,
-        is_first,
+        is_first: previous.is_none(),
+        is_new_history: position.foreign.is_some(),
         failures,
     })
 }
@@ -203,8 +233,8 @@ fn has_same_buckets(unfinished: &Manifest, buckets: &[BucketDescription]) -> boo
     })
 }
 
-/// Reads the cluster and completes the backup. Returns its manifest, and the error for each skipped
-/// bucket.
+/// Reads the cluster and uploads the data files. Returns the backup's manifest, and the error for
+/// each skipped bucket.
 async fn write_backup(
     source: ClusterReader,
     repository: &Repository,
@@ -216,7 +246,7 @@ async fn write_backup(
     // Name the data folder after the manifest, so that `prune` can tell that it belongs to an
     // unfinished backup and does not delete it.
     let folder = manifest.path(repository, DATA);
-    let folder = format!("{folder}-{:08x}", rand::random::<u32>());
+    let folder = format!("{folder}-{:08x}", random_id() as u32);
     let (previous, _) = manifest.runs.split_at(manifest.runs.len() - 1);
     let known = BaseBackupCursor {
         keys: MergeReader::new(repository, previous, false),
@@ -240,17 +270,39 @@ async fn write_backup(
     if !has_all_files(repository, &manifest, Some(&folder)).await? {
         return Err(damaged(&manifest.path(repository, UNFINISHED)));
     }
+    manifest.runs.retain(|run| !run.files.is_empty());
+    Ok((manifest, failures))
+}
+
+/// Stores the backup's receipt in the cluster, and then its manifest in the repository. In the
+/// opposite order, a crash would make the cluster take its own backup for a copy's.
+async fn complete(
+    store: &ReceiptStore,
+    repository: &Repository,
+    lineage: u64,
+    manifest: &mut Manifest,
+) -> Result<(), Error> {
+    let receipt = Receipt {
+        history: manifest.history.number,
+        number: manifest.number,
+        id: random_id(),
+    };
+    if store.add(lineage, receipt, manifest.receipt).await {
+        manifest.receipt = Some(receipt);
+    }
     // Abort if a concurrent backup completed first, because `prune` then treats this backup as
     // interrupted and may delete its files.
-    let latest = Manifest::latest(repository, &manifest.cluster).await?;
-    if latest.is_some_and(|latest| latest.number >= manifest.number) {
+    let has_conflict = Manifest::latest_per_history(repository, &manifest.history.cluster)
+        .await?
+        .iter()
+        .any(|latest| latest.history == manifest.history && latest.number >= manifest.number);
+    if has_conflict {
         return Err(Error::Rejected(
             "backup aborted: conflict with a concurrent backup; retry to include the latest \
              writes"
                 .to_owned(),
         ));
     }
-    manifest.runs.retain(|run| !run.files.is_empty());
     manifest.save(repository, COMPLETE).await?;
     let path = manifest.path(repository, COMPLETE);
     match Manifest::load(repository, &path).await {
@@ -258,8 +310,7 @@ async fn write_backup(
         read => _ = read?,
     }
     let unfinished = manifest.path(repository, UNFINISHED);
-    repository.delete(&unfinished).await?;
-    Ok((manifest, failures))
+    repository.delete(&unfinished).await
 }
 
 /// Whether all files of a backup exist with the expected size. `folder` contains the files that
@@ -273,9 +324,9 @@ async fn has_all_files(
     manifest: &Manifest,
     folder: Option<&str>,
 ) -> Result<bool, Error> {
-    let cluster_folder = format!("{DATA}/{}", manifest.cluster);
+    let history_folder = format!("{DATA}/{}", manifest.history);
     let stored: HashMap<String, u64> = repository
-        .list(&cluster_folder)
+        .list(&history_folder)
         .await?
         .into_iter()
         .map(|file| (file.location.to_string(), file.size))
@@ -485,6 +536,11 @@ impl RunBuilder<'_> {
         for item in items {
             let change = match item {
                 KeyUpdate::Unchanged => None,
+                KeyUpdate::Changed(change)
+                    if bucket == CLUSTER_BUCKET && change.key.starts_with(receipts::KEY_PREFIX) =>
+                {
+                    continue;
+                }
                 KeyUpdate::Changed(change) => Some(change),
             };
             let is_live = change

@@ -12,8 +12,8 @@ use crate::key::{SALT_BYTES, Salt};
 use crate::manifest::{COMPLETE, DATA, FileInfo, Run, encode};
 use crate::parts::split_crdt;
 use crate::{
-    BackupCatalog, BackupPayload, BucketManifest, Error, Key, Manifest, Progress, PruneOptions,
-    Repository, prune, verify,
+    BackupCatalog, BackupPayload, BucketManifest, Error, HistoryId, Key, Manifest, Progress,
+    PruneOptions, Repository, prune, verify,
 };
 
 const BUCKET: &str = "carts";
@@ -147,7 +147,8 @@ impl SampleBackup {
     }
 
     fn manifest(&self, newer: &DataFile) -> Manifest {
-        let mut manifest = Manifest::new(CLUSTER.to_owned(), 2, 256, 1 << 40, Vec::new());
+        let history = HistoryId::first(CLUSTER.to_owned());
+        let mut manifest = Manifest::new(history, 2, 256, 1 << 40, Vec::new());
         manifest.runs = vec![self.older.run(), newer.run()];
         for name in [BUCKET, "empty"] {
             manifest.buckets.push(BucketManifest {
@@ -200,7 +201,7 @@ async fn read_backup(
     replaced: Part,
 ) -> Result<Option<Vec<BackupPayload>>, Error> {
     let catalog = BackupCatalog::load(repository).await?;
-    let Some(manifest) = catalog.latest(None).pop() else {
+    let Some(manifest) = catalog.all.last() else {
         return Ok(None);
     };
     let report = verify(repository, &catalog.all, &Progress::default()).await?;

@@ -104,9 +104,9 @@ impl Key {
 }
 
 pub(crate) fn new_salt() -> Salt {
-    let mut salt = [0; SALT_BYTES];
-    rand::rng().fill_bytes(&mut salt);
-    salt
+    // A generator in the process would repeat its salts in the clones of a virtual machine.
+    let random = ring::rand::generate(&ring::rand::SystemRandom::new());
+    random.expect("the system has random numbers").expose()
 }
 
 /// Compresses and encrypts the blocks of one file.

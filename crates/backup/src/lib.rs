@@ -10,14 +10,18 @@
 //!
 //! | path in the repository | content |
 //! |---|---|
-//! | `KEY/backups/CLUSTER/BACKUP` | The [`Manifest`] of a finished backup: its buckets, and the files that it needs. |
-//! | `KEY/unfinished/CLUSTER/BACKUP` | The manifest of a running or interrupted backup. |
-//! | `KEY/deleted/CLUSTER/BACKUP` | The manifest of a backup deleted less than a day ago. Its files are retained, because a restore may be reading them. |
-//! | `KEY/data/CLUSTER/BACKUP-RANDOM/FILE` | Keys and values, in files of about 64 MiB. |
+//! | `KEY/backups/HISTORY/BACKUP` | The [`Manifest`] of a finished backup: its buckets, and the files that it needs. |
+//! | `KEY/unfinished/HISTORY/BACKUP` | The manifest of a running or interrupted backup. |
+//! | `KEY/deleted/HISTORY/BACKUP` | The manifest of a backup deleted less than a day ago. Its files are retained, because a restore may be reading them. |
+//! | `KEY/data/HISTORY/BACKUP-RANDOM/FILE` | Keys and values, in files of about 64 MiB. |
 //!
-//! `KEY` is the [key id](Key::id). `BACKUP` is the backup's number and start time, such as
-//! `0000000007-2030-01-31T12-00-00.000Z`. Backups are ordered by number. The time in the name is
-//! only informational, because a clock may have been wrong.
+//! `KEY` is the [key id](Key::id), and `HISTORY` a [`HistoryId`]. `BACKUP` is the backup's number
+//! and start time, such as `0000000007-2030-01-31T12-00-00.000Z`. Backups are ordered by number.
+//! The time in the name is only informational, because a clock may have been wrong.
+//!
+//! A cluster has one history until it is copied. Whichever of the two makes the next backup
+//! continues that history, and the other starts a new one with a full backup. Histories never share
+//! data files, but the backups from before the copying belong to both.
 //!
 //! Anyone with write access can add files to the repository, so a manifest is trusted only if it
 //! decrypts with the key. The encryption also binds it to its path.
@@ -62,12 +66,19 @@
 //! compares a restored bucket with its backup. `key_restore` restores one key, `crdt_restore`
 //! merges CRDTs, and `parts` splits large values.
 //!
+//! `lineage` defines the receipts that tell a cluster's backups from a copy's, `receipts` stores
+//! them, and `position` finds the cluster's history with them. `catalog` lists the histories, and
+//! chooses the one to restore.
+//!
 //! `model` has model-based tests with clock jumps and storage failures. `versions` tests forward
-//! compatibility, and `alterations` tests restores after keyspace changes.
+//! compatibility, `alterations` restores after keyspace changes, and `copies` cloned clusters.
 
 #[cfg(test)]
 mod alterations;
+mod catalog;
 mod clock;
+#[cfg(test)]
+mod copies;
 mod crdt_restore;
 mod create;
 mod error;
@@ -76,16 +87,19 @@ mod file;
 pub mod fuzzing;
 mod key;
 mod key_restore;
+mod lineage;
 mod manifest;
 mod merge;
 #[cfg(test)]
 mod model;
 mod pages;
 mod parts;
+mod position;
 mod progress;
 mod prune;
 mod rate_limit;
 mod read;
+mod receipts;
 mod repository;
 mod restore;
 mod retries;
@@ -98,14 +112,16 @@ mod verify;
 mod versions;
 mod write;
 
+pub use catalog::{BackupCatalog, History, HistoryChoice};
 pub use clock::Clock;
 pub use create::{CreateOptions, CreateSummary, create};
 pub use error::Error;
 pub use key::Key;
-pub use manifest::{BackupCatalog, BucketManifest, Manifest};
+pub use lineage::HistoryId;
+pub use manifest::{BucketManifest, Manifest};
 pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
-pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, prune};
+pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, drop_history, prune};
 pub use repository::{Repository, local_directory, redact_location};
 pub use restore::{RestoreOptions, RestoreSummary, bucket_flags, restore};
 pub use retries::RetryState;

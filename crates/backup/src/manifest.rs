@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::key::Salt;
+use crate::lineage::{HistoryId, Lineage, Receipt};
 use crate::repository::{Repository, damaged};
 
 /// The newest format that this version can read. The [crate documentation](crate#later-versions)
@@ -41,10 +42,11 @@ pub struct Manifest {
     format: u32,
     /// The version of Quorate that began the backup.
     version: String,
-    /// The id of the source cluster.
-    pub cluster: String,
-    /// The sequence number: one more than the latest backup's when this one started. Backups are
-    /// ordered by number, so a temporarily wrong clock cannot reorder them.
+    /// The source cluster, and the history to which it has added this backup.
+    #[serde(rename = "cluster")] // The name in stored backups.
+    pub history: HistoryId,
+    /// The sequence number: one more than that of the history's latest backup when this one
+    /// started. Backups are ordered by number, so a temporarily wrong clock cannot reorder them.
     pub number: u64,
     /// The source cluster's partition count. Keys are sorted by partition.
     pub(crate) partitions: u16,
@@ -77,6 +79,15 @@ pub struct Manifest {
     pub(crate) series: Option<String>,
     /// The number of machines per region.
     pub(crate) machines: BTreeMap<String, usize>,
+    /// The layout address of the cluster's first node, which helps to tell copies apart. Versions
+    /// before 0.4 store neither this field nor the following ones.
+    pub(crate) address: Option<String>,
+    /// The cluster's lineage when the backup started.
+    pub(crate) lineage: Option<Lineage>,
+    /// The backup's receipt. If the cluster could not store one, this is the last one that it had.
+    pub(crate) receipt: Option<Receipt>,
+    /// The id of the last attempt at this backup. `None` if the cluster could not store one.
+    pub(crate) attempt: Option<u64>,
 }
 
 /// A bucket in a backup.
@@ -133,7 +144,7 @@ pub(crate) struct KeyPosition {
 impl Manifest {
     /// Creates the manifest of a new backup that reuses the sorted `runs` of an earlier backup.
     pub(crate) fn new(
-        cluster: String,
+        history: HistoryId,
         number: u64,
         partitions: u16,
         started_ms: u64,
@@ -143,7 +154,7 @@ impl Manifest {
         Manifest {
             format: FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster,
+            history,
             number,
             partitions,
             started_ms,
@@ -158,7 +169,51 @@ impl Manifest {
             reached: None,
             series: None,
             machines: BTreeMap::new(),
+            address: None,
+            lineage: None,
+            receipt: None,
+            attempt: None,
         }
+    }
+
+    /// Whether the cluster has stored a receipt for this very backup. Otherwise, a copy of the
+    /// cluster cannot tell which of them has made it.
+    pub(crate) fn has_own_receipt(&self) -> bool {
+        self.receipt.is_some_and(|receipt| {
+            receipt.history == self.history.number && receipt.number == self.number
+        })
+    }
+
+    /// Whether a cluster with this lineage may make the next backup of this history.
+    pub(crate) fn may_be_continued_by(&self, lineage: &Lineage) -> bool {
+        match self.receipt {
+            None => true,
+            Some(receipt) if receipt.history == self.history.number => lineage.covers(receipt),
+            // A cluster that could not write has started this history with its last receipt.
+            Some(receipt) => {
+                let earlier = lineage.receipts.iter();
+                earlier.filter(|r| r.history < self.history.number).max() == Some(&receipt)
+            }
+        }
+    }
+
+    /// Whether `earlier` is a backup from before this backup's history split off.
+    pub(crate) fn inherits(&self, earlier: &Manifest) -> bool {
+        let Some(lineage) = &self.lineage else {
+            return false;
+        };
+        let history = &earlier.history;
+        if history.cluster != self.history.cluster || history.number >= self.history.number {
+            return false;
+        }
+        if history.number == 1 && earlier.number <= lineage.inherited {
+            return true;
+        }
+        let is_same_lineage = earlier.lineage.as_ref().is_some_and(|l| l.id == lineage.id);
+        is_same_lineage
+            && earlier
+                .receipt
+                .is_some_and(|receipt| receipt.history == history.number && lineage.covers(receipt))
     }
 
     /// Whether the backup lacks a bucket that could not be read.
@@ -223,7 +278,7 @@ impl Manifest {
     pub(crate) fn path(&self, repository: &Repository, folder: &str) -> String {
         let time = file_name_timestamp(self.started_ms);
         let folder = repository.path(folder);
-        format!("{folder}/{}/{:010}-{time}", self.cluster, self.number)
+        format!("{folder}/{}/{:010}-{time}", self.history, self.number)
     }
 
     pub(crate) async fn save(
@@ -266,114 +321,50 @@ impl Manifest {
         }
     }
 
-    /// Returns the latest finished backup of a cluster, if any. Skips files that cannot be read or
-    /// decrypted, because anyone may have written them.
+    /// Returns the latest finished backup of each history of a cluster, in ascending order. Skips
+    /// files that cannot be read or decrypted, because anyone may have written them.
     ///
     /// # Errors
     /// If the storage fails.
-    pub(crate) async fn latest(
+    pub(crate) async fn latest_per_history(
         repository: &Repository,
         cluster: &str,
-    ) -> Result<Option<Manifest>, Error> {
-        Manifest::latest_where(repository, cluster, |_| true).await
-    }
-
-    /// Like [`Manifest::latest`], but considers only backups that satisfy `is_wanted`.
-    pub(crate) async fn latest_where(
-        repository: &Repository,
-        cluster: &str,
-        is_wanted: impl Fn(&Manifest) -> bool,
-    ) -> Result<Option<Manifest>, Error> {
-        let all = list_manifests(repository, COMPLETE).await?;
-        for saved in all.iter().rev().filter(|saved| saved.cluster == cluster) {
+    ) -> Result<Vec<Manifest>, Error> {
+        let mut latest = BTreeMap::new();
+        for saved in list_manifests(repository, COMPLETE).await?.iter().rev() {
+            if saved.history.cluster != cluster || latest.contains_key(&saved.history.number) {
+                continue;
+            }
             match Manifest::load(repository, &saved.path).await {
-                Ok(manifest) if is_wanted(&manifest) => return Ok(Some(manifest)),
-                Ok(_) | Err(Error::Damaged { .. }) => {}
+                Ok(manifest) => _ = latest.insert(saved.history.number, manifest),
+                Err(Error::Damaged { .. }) => {}
                 Err(error) if error.is_permission_denied() => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(None)
+        Ok(latest.into_values().collect())
     }
 
-    /// Returns the cluster's unfinished backup with this number, if there is a readable one.
+    /// Returns the history's readable unfinished backups with this number, oldest first.
     pub(crate) async fn unfinished(
         repository: &Repository,
-        cluster: &str,
+        history: &HistoryId,
         number: u64,
-    ) -> Result<Option<Manifest>, Error> {
-        let all = list_manifests(repository, UNFINISHED).await?;
-        let candidates = all
-            .iter()
-            .rev()
-            .filter(|saved| saved.cluster == cluster && saved.number == number);
-        for saved in candidates {
-            if let Ok(manifest) = Manifest::load(repository, &saved.path).await {
-                return Ok(Some(manifest));
+    ) -> Result<Vec<Manifest>, Error> {
+        let mut found = Vec::new();
+        for saved in list_manifests(repository, UNFINISHED).await? {
+            if saved.history == *history && saved.number == number {
+                found.extend(Manifest::load(repository, &saved.path).await.ok());
             }
         }
-        Ok(None)
-    }
-}
-
-/// All finished backups in a repository.
-#[derive(Debug, Default)]
-pub struct BackupCatalog {
-    /// The backups, grouped by cluster, oldest first.
-    pub all: Vec<Manifest>,
-    /// The paths of files that are named like manifests but cannot be decoded. They are either
-    /// corrupt, so that their backups cannot be restored, or were written by someone else.
-    pub damaged: Vec<String>,
-}
-
-impl BackupCatalog {
-    /// Reads the manifests of all finished backups.
-    ///
-    /// # Errors
-    /// If the storage fails, or if a backup has a newer format than this version can read.
-    pub async fn load(repository: &Repository) -> Result<BackupCatalog, Error> {
-        let mut backups = BackupCatalog::default();
-        for saved in list_manifests(repository, COMPLETE).await? {
-            match Manifest::load(repository, &saved.path).await {
-                Ok(manifest) => backups.all.push(manifest),
-                Err(Error::Damaged { path }) => backups.damaged.push(path),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(backups)
-    }
-
-    /// Returns each cluster's latest backup that started at or before `at_ms`, by the clock of the
-    /// machine that made it. Without `at_ms`, returns each cluster's highest-numbered backup.
-    #[must_use]
-    pub fn latest(&self, at_ms: Option<u64>) -> Vec<&Manifest> {
-        let mut latest: BTreeMap<&str, &Manifest> = BTreeMap::new();
-        for backup in &self.all {
-            if at_ms.is_some_and(|at_ms| backup.started_ms > at_ms) {
-                continue;
-            }
-            let before = latest.get(&*backup.cluster);
-            let is_later = before.is_none_or(|before| before.started_ms <= backup.started_ms);
-            if at_ms.is_none() || is_later {
-                latest.insert(&backup.cluster, backup);
-            }
-        }
-        latest.into_values().collect()
-    }
-
-    /// Returns the cluster's latest backup that contains `bucket`.
-    #[must_use]
-    pub fn latest_with_bucket(&self, cluster: &str, bucket: &str) -> Option<&Manifest> {
-        self.all
-            .iter()
-            .rfind(|backup| backup.cluster == cluster && backup.has_bucket(bucket))
+        Ok(found)
     }
 }
 
 /// A file that is named like a manifest. Its contents have not been authenticated.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ManifestFile {
-    pub(crate) cluster: String,
+    pub(crate) history: HistoryId,
     pub(crate) number: u64,
     /// The file name, which is also the prefix of the backup's data folder names.
     pub(crate) name: String,
@@ -381,13 +372,13 @@ pub(crate) struct ManifestFile {
 }
 
 impl ManifestFile {
-    /// Parses a path that ends in `CLUSTER/NUMBER-TIME`.
+    /// Parses a path that ends in `HISTORY/NUMBER-TIME`.
     fn parse(path: String) -> Option<ManifestFile> {
         let mut parts = path.rsplit('/');
         let name = parts.next()?.to_owned();
-        let cluster = parts.next()?.to_owned();
+        let history = HistoryId::from(parts.next()?.to_owned());
         Some(ManifestFile {
-            cluster,
+            history,
             number: name.split_once('-')?.0.parse().ok()?,
             name,
             path,
@@ -395,7 +386,7 @@ impl ManifestFile {
     }
 }
 
-/// Lists the files in `folder` that are named like manifests, sorted by cluster and number.
+/// Lists the files in `folder` that are named like manifests, sorted by history and number.
 pub(crate) async fn list_manifests(
     repository: &Repository,
     folder: &str,
@@ -431,7 +422,8 @@ mod tests {
     use crate::key::Key;
 
     fn manifest_with_runs(sizes: &[u64]) -> Manifest {
-        let mut manifest = Manifest::new(String::new(), 1, 256, 1, Vec::new());
+        let history = HistoryId::first(String::new());
+        let mut manifest = Manifest::new(history, 1, 256, 1, Vec::new());
         manifest.runs = sizes
             .iter()
             .map(|&bytes| Run {

@@ -25,8 +25,8 @@ use rand_chacha::ChaCha8Rng;
 use crate::manifest::{COMPLETE, DATA, DELETED, UNFINISHED};
 use crate::write::BackupPayload;
 use crate::{
-    BackupCatalog, Clock, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
-    PruneOptions, Repository, RetentionPolicy, Schedule, ScheduleDecision, create, prune,
+    BackupCatalog, Clock, CreateOptions, CreateSummary, Error, HistoryChoice, Key, Manifest,
+    Progress, PruneOptions, Repository, RetentionPolicy, Schedule, ScheduleDecision, create, prune,
 };
 
 const HOUR_MS: u64 = 3_600_000;
@@ -119,6 +119,13 @@ impl Clock for ModelClock {
     fn elapsed(&self) -> Duration {
         Duration::from_millis(self.elapsed_ms.load(Ordering::Relaxed))
     }
+}
+
+/// Returns the backup that a restore selects. Faults must never split the history.
+fn latest_backup(backups: &BackupCatalog, at_ms: Option<u64>) -> Option<&Manifest> {
+    let history = backups.choose(HistoryChoice::default(), at_ms).unwrap()?;
+    assert_eq!(history.id().number, 1);
+    history.latest(at_ms)
 }
 
 type ModelSnapshot = BTreeMap<String, String>;
@@ -257,7 +264,7 @@ impl Model {
                 // Check for a new backup despite the error, because the fault may have occurred
                 // after the backup completed.
                 let (backups, _) = self.catalog_and_files().await;
-                let latest = backups.latest(None).first().copied().cloned()?;
+                let latest = latest_backup(&backups, None)?.clone();
                 if !self
                     .expected
                     .contains_key(&(latest.number, latest.started_ms))
@@ -361,7 +368,7 @@ impl Model {
                 assert!(values.any(|value| value == found.get(key)), "{key}");
             }
         }
-        let latest = backups.latest(None).first().map(|latest| order(latest));
+        let latest = latest_backup(&backups, None).map(order);
         assert_eq!(latest, known.last().copied());
         let at = START_MS + self.random.random_range(0..20 * DAY_MS);
         let at_most = known
@@ -369,7 +376,7 @@ impl Model {
             .filter(|(_, time)| *time <= at)
             .max_by_key(|(number, time)| (*time, *number))
             .copied();
-        let chosen = backups.latest(Some(at)).first().map(|latest| order(latest));
+        let chosen = latest_backup(&backups, Some(at)).map(order);
         assert_eq!(chosen, at_most);
     }
 }
@@ -413,7 +420,6 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
         let interval = Duration::from_secs(3600);
         let schedule = || Schedule::new(interval, Some("5h,2d".parse().unwrap()));
         let mut schedules = [schedule(), schedule(), schedule()];
-        let cluster = model.client.layout().cluster().to_string();
         // The time of each node's next poll.
         let mut next_polls = [0_u64; 3];
         let mut last_fault = 0;
@@ -444,7 +450,10 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
             let (repository, _) = &model.machines[node];
             let schedule = &mut schedules[node];
             let stagger = Duration::from_secs(30) * node as u32;
-            let next = schedule.poll(repository, &cluster, stagger).await.unwrap();
+            let next = schedule
+                .poll(&model.client, repository, stagger)
+                .await
+                .unwrap();
             let pause = match next {
                 ScheduleDecision::Wait(pause) | ScheduleDecision::InProgress(pause) => pause,
                 ScheduleDecision::Start => {
@@ -501,13 +510,13 @@ async fn old_backups_make_room_for_new_ones() {
     model.record_expected(&created.unwrap().manifest, false);
     assert!(used_bytes(&*model.store).await < used / 2);
     let (backups, _) = model.catalog_and_files().await;
-    assert_eq!(model.read_backup(backups.latest(None)[0]).await, model.now);
+    let latest = latest_backup(&backups, None).unwrap();
+    assert_eq!(model.read_backup(latest).await, model.now);
 }
 
 #[tokio::test]
 async fn a_schedule_reports_missing_and_misdated_backups() {
     let model = Model::new(2);
-    let cluster = model.client.layout().cluster().to_string();
     let (repository, clock) = &model.machines[0];
     let mut schedule = Schedule::new(Duration::from_secs(3600), None);
     clock.ahead_ms.store(20 * DAY_MS, Ordering::Relaxed);
@@ -525,7 +534,9 @@ async fn a_schedule_reports_missing_and_misdated_backups() {
     for file in files {
         model.store.delete(&file.location).await.unwrap();
     }
-    let next = schedule.poll(repository, &cluster, Duration::ZERO).await;
+    let next = schedule
+        .poll(&model.client, repository, Duration::ZERO)
+        .await;
     assert_eq!(next.unwrap(), ScheduleDecision::Start);
     let warning = schedule.warning(repository).unwrap();
     assert!(warning.contains("is missing"), "{warning}");

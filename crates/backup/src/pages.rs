@@ -85,29 +85,34 @@ impl Paginator {
             bytes => LIST_VALUE_BYTES_MAX.min(bytes as usize),
         };
         let limit = u32::try_from(bytes_max / size).unwrap_or(u32::MAX);
-        let keys = page
-            .keys
-            .into_iter()
-            .zip(page.versions)
-            .zip(page.contents)
-            .map(
-                |((key, version), content)| match BackupPayload::from_listing(content) {
-                    Some(content) => Ok(ScanEntry {
-                        key,
-                        version,
-                        content,
-                    }),
-                    None => Err(Error::Rejected(format!(
-                        "received a corrupt value for key '{key}'"
-                    ))),
-                },
-            )
-            .collect::<Result<Vec<_>, _>>()?;
+        let next = page.next.clone();
+        let keys = decode_page(page)?;
         self.list.limit = limit.clamp(1, LIST_KEYS_MAX);
-        self.is_ended = page.next.is_none();
-        self.list.after = page.next;
+        self.is_ended = next.is_none();
+        self.list.after = next;
         Ok(keys)
     }
+}
+
+/// Decodes a page that includes values.
+pub(crate) fn decode_page(page: Listing) -> Result<Vec<ScanEntry>, Error> {
+    page.keys
+        .into_iter()
+        .zip(page.versions)
+        .zip(page.contents)
+        .map(
+            |((key, version), content)| match BackupPayload::from_listing(content) {
+                Some(content) => Ok(ScanEntry {
+                    key,
+                    version,
+                    content,
+                }),
+                None => Err(Error::Rejected(format!(
+                    "received a corrupt value for key '{key}'"
+                ))),
+            },
+        )
+        .collect()
 }
 
 /// Requests one page of a listing. The inner error comes from the client, and may be transient.

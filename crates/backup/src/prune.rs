@@ -1,13 +1,13 @@
 //! Retention: deletes old backups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::future::BoxFuture;
 
+use crate::catalog::{BackupCatalog, History, ambiguity_error, has_copies};
 use crate::error::Error;
-use crate::manifest::{
-    BackupCatalog, COMPLETE, DATA, DELETED, Manifest, UNFINISHED, list_manifests,
-};
+use crate::lineage::HistoryId;
+use crate::manifest::{COMPLETE, DATA, DELETED, Manifest, UNFINISHED, list_manifests};
 use crate::repository::Repository;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -56,7 +56,7 @@ fn parse_period(term: &str) -> Option<(usize, u64)> {
 }
 
 impl RetentionPolicy {
-    /// Returns whether to keep each of one cluster's backups, which are sorted newest first.
+    /// Returns whether to keep each of one history's backups, which are sorted newest first.
     fn keep_flags_for_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
         let all_times: Vec<_> = backups.iter().map(|backup| backup.started_ms).collect();
         let mut kept = self.keep_flags_for_times(&all_times);
@@ -106,9 +106,8 @@ impl RetentionPolicy {
 /// Options for [`prune`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PruneOptions<'a> {
-    /// The cluster whose backups are pruned. `None` prunes each cluster in the repository
-    /// separately.
-    pub cluster: Option<&'a str>,
+    /// The history that is pruned. `None` prunes each cluster in the repository separately.
+    pub history: Option<&'a HistoryId>,
     /// Whether to delete the files of pruned backups immediately. Otherwise they are retained for a
     /// day, because a restore may be reading them.
     pub at_once: bool,
@@ -135,41 +134,58 @@ pub struct PruneSummary {
 /// Deletes the backups that the retention policy does not keep, and all unreferenced files. With
 /// [`PruneOptions::at_once`], this works even if the storage is full.
 ///
+/// Backups that several histories share are kept. A copy of a cluster may have pruned them before
+/// the second history began, so they are also brought back during their grace period.
+///
 /// # Errors
-/// If the storage fails. After [`Error::UnsupportedVersion`], nothing was deleted, because this
-/// version cannot tell which files a newer backup needs.
+/// If the storage fails, or if a cluster has several histories and none is selected. After
+/// [`Error::UnsupportedVersion`], nothing was deleted, because this version cannot tell which files
+/// a newer backup needs.
 pub fn prune<'a>(
     repository: &'a Repository,
     policy: &'a RetentionPolicy,
     options: PruneOptions<'a>,
 ) -> BoxFuture<'a, Result<PruneSummary, Error>> {
     // A boxed future is compiled here, instead of once in each crate that awaits it.
-    Box::pin(run(repository, policy, options))
+    Box::pin(run(repository, Some(policy), options))
 }
 
+/// Deletes a history at once, except for the backups that it shares with others.
+///
+/// # Errors
+/// As [`prune`]. Also if it is the cluster's only history.
+pub async fn drop_history(
+    repository: &Repository,
+    history: &HistoryId,
+    dry_run: bool,
+) -> Result<PruneSummary, Error> {
+    let options = PruneOptions {
+        history: Some(history),
+        at_once: true,
+        dry_run,
+    };
+    run(repository, None, options).await
+}
+
+/// Prunes by `policy`. Without one, drops the selected history.
 async fn run(
     repository: &Repository,
-    policy: &RetentionPolicy,
+    policy: Option<&RetentionPolicy>,
     options: PruneOptions<'_>,
 ) -> Result<PruneSummary, Error> {
     // A backup first writes its unfinished manifest, then its files, and then its complete
     // manifest. Read them in the opposite order, so that no file appears to be unused.
     let data = repository.list(DATA).await?;
     let unfinished = list_manifests(repository, UNFINISHED).await?;
-    let BackupCatalog { all, damaged } = BackupCatalog::load(repository).await?;
-    let mut clusters: BTreeMap<&str, Vec<&Manifest>> = BTreeMap::new();
-    for backup in all.iter().rev() {
-        clusters.entry(&backup.cluster).or_default().push(backup);
+    let catalog = BackupCatalog::load(repository).await?;
+    let scope = Scope::new(&catalog, options.history)?;
+    let dropped = options.history.filter(|_| policy.is_none());
+    if dropped.is_some() && scope.others.is_empty() {
+        return Err(Error::Rejected(
+            "cannot drop the only history of a cluster; use --keep to prune it".to_owned(),
+        ));
     }
-    clusters.retain(|name, _| options.cluster.is_none_or(|cluster| cluster == *name));
-    let mut pruned = PruneSummary {
-        unreadable: damaged,
-        ..PruneSummary::default()
-    };
-    // The paths of the data files that must be retained.
-    let mut needed: BTreeSet<String> = BTreeSet::new();
     let mut outdated = Vec::new();
-    let latest_number = |cluster: &str| Some(clusters.get(cluster)?.first()?.number);
     let mut in_progress = Vec::new();
     for saved in unfinished {
         if let Err(error @ Error::UnsupportedVersion { .. }) =
@@ -177,60 +193,91 @@ async fn run(
         {
             return Err(error);
         }
-        match latest_number(&saved.cluster) {
-            // A later backup exists, so no node will resume this unfinished backup.
-            Some(number) if saved.number <= number => outdated.push(saved.path),
-            _ => in_progress.push(format!(
-                "{}/{}/{}-",
-                repository.path(DATA),
-                saved.cluster,
-                saved.name
-            )),
+        // If a later backup exists, no node will resume this unfinished backup.
+        let is_superseded = catalog
+            .all
+            .iter()
+            .any(|backup| backup.history == saved.history && backup.number >= saved.number);
+        if scope.has_cluster(&saved.history) && (is_superseded || dropped == Some(&saved.history)) {
+            outdated.push(saved.path);
+        } else {
+            let data = repository.path(DATA);
+            in_progress.push(format!("{data}/{}/{}-", saved.history, saved.name));
         }
     }
+    // The deleted backups whose files must be retained.
+    let mut in_grace_period = Vec::new();
     for saved in list_manifests(repository, DELETED).await? {
-        if latest_number(&saved.cluster).is_none() {
+        if !scope.has_cluster(&saved.history) {
             continue;
         }
         match Manifest::load(repository, &saved.path).await {
-            Ok(deleted) if !options.at_once && is_in_grace_period(repository, &deleted) => {
-                needed.extend(deleted.files().map(|file| file.path.clone()));
+            Ok(deleted)
+                if is_in_grace_period(repository, &deleted)
+                    && (!options.at_once || scope.is_needed_by_others(&deleted)) =>
+            {
+                in_grace_period.push(deleted);
             }
             Ok(_) | Err(Error::Damaged { .. }) => outdated.push(saved.path),
             Err(error) => return Err(error),
         }
     }
-    // Deletion starts only here, after the format of every manifest has been checked.
-    for backups in clusters.values() {
-        for (backup, is_kept) in backups.iter().zip(policy.keep_flags_for_backups(backups)) {
-            if is_kept {
+    let mut pruned = PruneSummary {
+        unreadable: catalog.damaged.clone(),
+        ..PruneSummary::default()
+    };
+    for history in &scope.selected {
+        let backups: Vec<&Manifest> = history.backups.iter().rev().copied().collect();
+        let keep_flags = match policy {
+            Some(policy) => policy.keep_flags_for_backups(&backups),
+            None => vec![false; backups.len()],
+        };
+        for (backup, is_kept) in backups.into_iter().zip(keep_flags).rev() {
+            if is_kept || scope.is_needed_by_others(backup) {
                 pruned.kept += 1;
-                needed.extend(backup.files().map(|file| file.path.clone()));
-                continue;
+            } else {
+                pruned.backups.push(backup.clone());
             }
-            pruned.backups.push(Manifest::clone(backup));
-            if !options.at_once {
-                needed.extend(backup.files().map(|file| file.path.clone()));
-            }
-            if options.dry_run {
-                continue;
-            }
-            if !options.at_once {
-                Manifest::clone(backup).save(repository, DELETED).await?;
-            }
-            let path = backup.path(repository, COMPLETE);
-            repository.delete(&path).await?;
         }
     }
-    pruned.backups.reverse();
+    let path_of = |backup: &Manifest| backup.path(repository, COMPLETE);
+    // Changes start only here, after the format of every manifest has been checked.
+    if !options.dry_run {
+        let listed: BTreeSet<String> = catalog.all.iter().map(path_of).collect();
+        for deleted in &in_grace_period {
+            // The deleted manifest stays, or a concurrent prune could miss both.
+            if scope.is_shared(deleted) && !listed.contains(&path_of(deleted)) {
+                deleted.clone().save(repository, COMPLETE).await?;
+            }
+        }
+        for backup in &pruned.backups {
+            if !options.at_once {
+                backup.clone().save(repository, DELETED).await?;
+            }
+            repository.delete(&path_of(backup)).await?;
+        }
+        for path in &outdated {
+            repository.delete(path).await?;
+        }
+    }
+    let mut released = BTreeSet::new();
+    if options.at_once {
+        released.extend(pruned.backups.iter().map(path_of));
+    }
+    let needed: BTreeSet<&str> = catalog
+        .all
+        .iter()
+        .filter(|backup| !released.contains(&path_of(backup)))
+        .chain(&in_grace_period)
+        .flat_map(Manifest::files)
+        .map(|file| file.path.as_str())
+        .collect();
     for file in data {
         let path = file.location.to_string();
-        let cluster = path.split('/').nth(2).unwrap_or_default();
-        let is_needed =
-            needed.contains(&path) || in_progress.iter().any(|prefix| path.starts_with(prefix));
-        // Also keep the file if its cluster has no readable backup, because there is then no way to
-        // tell which files are needed.
-        if is_needed || latest_number(cluster).is_none() {
+        let history = HistoryId::from(path.split('/').nth(2).unwrap_or_default().to_owned());
+        let is_needed = needed.contains(path.as_str())
+            || in_progress.iter().any(|prefix| path.starts_with(prefix));
+        if is_needed || !scope.has_cluster(&history) {
             continue;
         }
         pruned.files += 1;
@@ -239,12 +286,46 @@ async fn run(
             repository.delete(&path).await?;
         }
     }
-    if !options.dry_run {
-        for path in &outdated {
-            repository.delete(path).await?;
-        }
-    }
     Ok(pruned)
+}
+
+/// The histories that a prune affects.
+struct Scope<'a> {
+    /// The histories to prune, at most one per cluster.
+    selected: Vec<History<'a>>,
+    /// The other histories of the same cluster.
+    others: Vec<History<'a>>,
+}
+
+impl<'a> Scope<'a> {
+    fn new(catalog: &'a BackupCatalog, selected: Option<&HistoryId>) -> Result<Self, Error> {
+        let mut histories = catalog.histories();
+        match selected {
+            Some(id) => histories.retain(|history| history.id().cluster == id.cluster),
+            None if has_copies(&histories) => return Err(ambiguity_error(&histories)),
+            None => {}
+        }
+        let (selected, others) = histories
+            .into_iter()
+            .partition(|history| selected.is_none_or(|id| id == history.id()));
+        Ok(Scope { selected, others })
+    }
+
+    /// Whether the history's cluster is pruned. That excludes a cluster without a readable backup,
+    /// because there is then no way to tell which files are needed.
+    fn has_cluster(&self, id: &HistoryId) -> bool {
+        let mut selected = self.selected.iter();
+        selected.any(|history| history.id().cluster == id.cluster)
+    }
+
+    fn is_needed_by_others(&self, backup: &Manifest) -> bool {
+        self.others.iter().any(|history| history.contains(backup))
+    }
+
+    fn is_shared(&self, backup: &Manifest) -> bool {
+        let histories = self.selected.iter().chain(&self.others);
+        histories.filter(|history| history.contains(backup)).count() > 1
+    }
 }
 
 /// Whether a backup was deleted less than a day ago. Uses the absolute difference, because a wrong

@@ -16,7 +16,7 @@ use tokio::sync::mpsc::Sender;
 
 use crate::error::Error;
 use crate::file::Change;
-use crate::pages::{Paginator, request_page};
+use crate::pages::{Paginator, ScanEntry, decode_page, request_page};
 use crate::rate_limit::RateLimit;
 use crate::retries::RetryState;
 use crate::write::BackupPayload;
@@ -25,7 +25,7 @@ use crate::write::BackupPayload;
 /// per partition.
 const SMALL_BUCKET_KEYS: u32 = 512;
 /// The maximum number of concurrent single-key reads.
-const GETS_IN_FLIGHT: usize = 8;
+const KEY_READS_IN_FLIGHT: usize = 8;
 /// Changed values are batched up to this size before they are sent to the writer.
 const FORWARDED_BYTES: usize = LIST_VALUE_BYTES_MAX;
 
@@ -127,23 +127,22 @@ impl ClusterReader {
         }
     }
 
-    /// Reads a key's current content. Returns `None` if the key was deleted after it was listed.
-    async fn read_content(&self, bucket: &str, key: &str) -> Result<Option<BackupPayload>, Error> {
-        let mut retries = RetryState::new(self.attempts);
-        loop {
-            let options = self.read_options();
-            let read = self.client.bucket(bucket).get_entry(key).options(options);
-            match read.timeout(retries.read_timeout()).await {
-                Ok(entry) => return Ok(entry.map(BackupPayload::from)),
-                Err(error) if retries.wait(&error).await => {}
-                Err(error) if self.try_skip_unreachable_regions(&error, options.r) => {
-                    retries = RetryState::new(self.attempts);
-                }
-                Err(error) => {
-                    return Err(Error::cluster(format!("failed to read key '{key}'"))(error));
-                }
-            }
-        }
+    /// Reads a key's content and version. Returns `None` if it was deleted since its listing.
+    ///
+    /// Both must come from one response, and only a listing has versions. Other replicas may serve
+    /// this read, so it can return an older value than the listing that found the key.
+    async fn read_key(&self, bucket: &str, key: &KeyVersion) -> Result<Option<ScanEntry>, Error> {
+        // A key is the first one that has itself as a prefix.
+        let list = ListRequest {
+            bucket: bucket.to_owned(),
+            prefix: key.key.clone(),
+            partition: Some(Partition(key.partition)),
+            limit: 1,
+            values: true,
+            ..ListRequest::default()
+        };
+        let entries = decode_page(self.read_page(&list).await?)?;
+        Ok(entries.into_iter().find(|entry| entry.key == key.key))
     }
 
     /// Lists a small bucket in one request. Returns `None` if the bucket has too many keys, or if
@@ -243,14 +242,7 @@ impl ClusterReader {
             self.rate_limit.acquire(bytes as u64).await;
             let items = page
                 .into_iter()
-                .map(|entry| {
-                    KeyUpdate::Changed(Change {
-                        partition,
-                        key: entry.key,
-                        version: entry.version,
-                        content: Some(entry.content),
-                    })
-                })
+                .map(|entry| change_update(partition, entry))
                 .collect();
             if sender.send(Ok(items)).await.is_err() {
                 return Ok(());
@@ -308,7 +300,7 @@ impl ClusterReader {
         let mut pairs = outer_join(before, found).into_iter();
         let mut reading = FuturesOrdered::new();
         loop {
-            while reading.len() < GETS_IN_FLIGHT
+            while reading.len() < KEY_READS_IN_FLIGHT
                 && let Some((old, new)) = pairs.next()
             {
                 reading.push_back(self.compute_key_update(bucket, old, new));
@@ -342,20 +334,11 @@ impl ClusterReader {
         if old.as_ref().is_some_and(|old| old.version == new.version) {
             return Ok(Some(KeyUpdate::Unchanged));
         }
-        let had_all_regions = !self.lacks_region.load(Ordering::Relaxed);
-        let Some(content) = self.read_content(bucket, &new.key).await? else {
+        let Some(entry) = self.read_key(bucket, &new).await? else {
             return Ok(old.map(deletion_update));
         };
-        // If a region became unreachable after the listing, the content may be older than the
-        // listed version. Storing version 0 makes the next backup read the key again.
-        let lost_region = had_all_regions && self.lacks_region.load(Ordering::Relaxed);
-        self.rate_limit.acquire(content.bytes() as u64).await;
-        Ok(Some(KeyUpdate::Changed(Change {
-            partition: new.partition,
-            key: new.key,
-            version: if lost_region { 0 } else { new.version },
-            content: Some(content),
-        })))
+        self.rate_limit.acquire(entry.content.bytes() as u64).await;
+        Ok(Some(change_update(new.partition, entry)))
     }
 }
 
@@ -397,6 +380,16 @@ fn outer_join(
         let new = found.next_if(|_| ordering.is_ge());
         pairs.push((old, new));
     }
+}
+
+/// Returns the update for a key that is new or has changed since the previous backup.
+fn change_update(partition: u16, entry: ScanEntry) -> KeyUpdate {
+    KeyUpdate::Changed(Change {
+        partition,
+        key: entry.key,
+        version: entry.version,
+        content: Some(entry.content),
+    })
 }
 
 /// Returns the update for a key that was deleted since the previous backup.

@@ -8,8 +8,10 @@ use quorate_client::{Client, Quorum};
 use quorate_protocol::{CLUSTER_BUCKET, format_timestamp};
 use tokio::task::{JoinError, JoinSet};
 
+use crate::catalog::BackupCatalog;
 use crate::error::Error;
 use crate::key_restore::KeyRestore;
+use crate::lineage::HistoryId;
 use crate::manifest::Manifest;
 use crate::progress::{Progress, Remarks};
 use crate::rate_limit::RateLimit;
@@ -41,6 +43,9 @@ pub struct RestoreOptions {
     /// that has them, and merged with the existing ones. A credential that is revoked on either
     /// side remains revoked.
     pub credentials: bool,
+    /// The history that supplies the credentials, since several may share the restored backup.
+    /// `None` for the one to which that backup was added.
+    pub history: Option<HistoryId>,
     /// The write rate limit, in value bytes per second. `None` for no limit.
     pub bytes_per_second: Option<u64>,
 }
@@ -279,7 +284,8 @@ pub async fn restore(
     // Restore credentials before deleting the CRDT start markers, so that the restore can be
     // resumed if this step fails.
     if options.credentials {
-        match restore_credentials(client, repository, manifest).await {
+        let history = options.history.as_ref().unwrap_or(&manifest.history);
+        match restore_credentials(client, repository, history).await {
             Ok(began_ms) => tally.restored.credentials_ms = Some(began_ms),
             Err(error) => {
                 let reason = error.to_string();
@@ -354,16 +360,14 @@ fn target_names(
 async fn restore_credentials(
     client: &Client,
     repository: &Repository,
-    manifest: &Manifest,
+    history: &HistoryId,
 ) -> Result<u64, Error> {
-    let has_credentials = |backup: &Manifest| backup.has_bucket(CLUSTER_BUCKET);
-    let found = Manifest::latest_where(repository, &manifest.cluster, has_credentials).await?;
-    let latest = found.as_ref().unwrap_or(manifest);
-    if !has_credentials(latest) {
+    let catalog = BackupCatalog::load(repository).await?;
+    let Some(latest) = catalog.latest_with_bucket(history, CLUSTER_BUCKET) else {
         return Err(Error::NotFound(
             "no credentials found in any backup".to_owned(),
         ));
-    }
+    };
     let mut keys = latest
         .merge_reader(repository, true)
         .retain_buckets(|bucket| bucket == CLUSTER_BUCKET);
@@ -381,7 +385,7 @@ async fn restore_credentials(
             "no credentials found in the backup of {} (cluster {}); check the source with \
              `quorate backup list`",
             format_timestamp(latest.started_ms),
-            latest.cluster
+            latest.history.cluster
         )));
     };
     let client = client.for_commands();

@@ -1,9 +1,10 @@
 //! The backup scheduler: decides when a node makes the next backup.
 //!
 //! The nodes need no consensus. Each polls the repository, and starts a backup if the latest one is
-//! too old and none is in progress. Only manifests that the node can decrypt count. The wall clock
-//! determines only the age of the first backup that a node sees. After that, the node uses its
-//! monotonic clock to measure when new backups appear, so clock skew does not matter.
+//! too old and none is in progress. Only manifests that the node can decrypt count, and none that
+//! a copy of the cluster has made. The wall clock determines only the age of the first backup that
+//! a node sees. After that, the node uses its monotonic clock to measure when new backups appear,
+//! so clock skew does not matter.
 
 use std::time::Duration;
 
@@ -13,9 +14,12 @@ use quorate_protocol::format_timestamp;
 use crate::create::{CreateOptions, CreateSummary, create};
 use crate::error::Error;
 use crate::manifest::Manifest;
+use crate::position::Position;
 use crate::progress::Progress;
 use crate::prune::{PruneOptions, RetentionPolicy, prune};
+use crate::receipts::ReceiptStore;
 use crate::repository::Repository;
+use crate::retries::ATTEMPTS_MAX;
 
 /// A backup without progress for this long is considered interrupted, and another node resumes it.
 const INTERRUPTED_AFTER: Duration = Duration::from_secs(180);
@@ -59,6 +63,8 @@ pub struct Schedule {
 /// The latest backup as of the most recent poll.
 #[derive(Debug)]
 struct LatestBackup {
+    /// The number of the cluster's history.
+    history: u32,
     /// The backup's number and start time. `None` if there was no backup.
     backup: Option<(u64, u64)>,
     /// The buckets that the backup lacks.
@@ -117,29 +123,36 @@ impl Schedule {
     /// node's delay relative to the first node.
     ///
     /// # Errors
-    /// If the storage fails.
+    /// If the storage fails, or the cluster cannot tell which backups are its own.
     pub async fn poll(
         &mut self,
+        client: &Client,
         repository: &Repository,
-        cluster: &str,
         stagger: Duration,
     ) -> Result<ScheduleDecision, Error> {
-        let latest = Manifest::latest(repository, cluster).await?;
+        let position = Position::find(client, repository, ATTEMPTS_MAX).await?;
+        let latest = position.latest.as_ref();
+        let store = ReceiptStore::new(client, 1);
+        // A backup of a cluster that could not write counts only while this one cannot either.
+        // Otherwise, a read-only copy could keep the original from ever making a backup.
+        let is_unrecorded =
+            latest.is_some_and(|latest| latest.lineage.is_some() && !latest.has_own_receipt());
+        let is_due_now = is_unrecorded && store.is_writable().await;
         let now = repository.shared_clock().elapsed();
-        self.observe_latest(repository, latest.as_ref());
+        self.observe_latest(repository, position.history.number, latest);
         let age = self
             .seen
             .as_ref()
             .map_or(Duration::ZERO, |seen| seen.age_at(now));
-        let retry_age = latest.as_ref().and_then(|latest| self.retry_age(latest));
+        let retry_age = latest.and_then(|latest| self.retry_age(latest));
         let due_age = retry_age.unwrap_or(self.interval).min(self.interval);
         if let Some(wait) = (due_age + stagger).checked_sub(age)
             && !wait.is_zero()
+            && !is_due_now
         {
             return Ok(ScheduleDecision::Wait(wait));
         }
-        let number = latest.map_or(0, |latest| latest.number) + 1;
-        let Some(unfinished) = Manifest::unfinished(repository, cluster, number).await? else {
+        let Some(unfinished) = position.unfinished(&store, repository).await? else {
             return Ok(ScheduleDecision::Start);
         };
         let progress = unfinished.saved_ms;
@@ -162,8 +175,10 @@ impl Schedule {
         Some(Duration::from_millis(took_ms) + *RETRY_PAUSES.get(retries)?)
     }
 
-    /// Records the latest backup, and estimates its age.
-    fn observe_latest(&mut self, repository: &Repository, latest: Option<&Manifest>) {
+    /// Records the latest backup of the cluster's history, and estimates its age.
+    fn observe_latest(&mut self, repository: &Repository, history: u32, latest: Option<&Manifest>) {
+        // The numbers of a new history start over, although no backup has disappeared.
+        self.seen.take_if(|seen| seen.history < history);
         let clock = repository.shared_clock();
         let backup = latest.map(|latest| (latest.number, latest.started_ms));
         let now = clock.elapsed();
@@ -200,6 +215,7 @@ impl Schedule {
             }
         };
         self.seen = Some(LatestBackup {
+            history,
             backup,
             missing: latest.map_or_else(Vec::new, |latest| latest.missing.clone()),
             first_partial: partial.map(|latest| first_partial.unwrap_or(latest.number)),
@@ -220,26 +236,28 @@ impl Schedule {
         repository: &Repository,
         options: CreateOptions,
     ) -> Result<CreateSummary, Error> {
-        let cluster = client.layout().cluster().to_string();
-        let prune_options = PruneOptions {
-            cluster: Some(&cluster),
-            ..PruneOptions::default()
-        };
         let progress = Progress::default();
         let mut created = create(client, repository, options, &progress).await;
         if created.as_ref().is_err_and(Error::is_full)
             && let Some(rule) = &self.keep
         {
+            let position = Position::find(client, repository, options.attempts).await?;
             let at_once = PruneOptions {
+                history: Some(&position.history),
                 at_once: true,
-                ..prune_options
+                dry_run: false,
             };
             prune(repository, rule, at_once).await?;
             created = create(client, repository, options, &progress).await;
         }
         let created = created?;
-        self.observe_latest(repository, Some(&created.manifest));
+        let history = &created.manifest.history;
+        self.observe_latest(repository, history.number, Some(&created.manifest));
         if let Some(rule) = &self.keep {
+            let prune_options = PruneOptions {
+                history: Some(history),
+                ..PruneOptions::default()
+            };
             self.about_old = match prune(repository, rule, prune_options).await {
                 Ok(pruned) => pruned.unreadable.first().map(|path| {
                     format!(

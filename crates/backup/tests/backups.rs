@@ -816,7 +816,7 @@ async fn without_a_region_a_backup_is_partial() {
         destination.prune("1d", true).await;
         let backups = BackupCatalog::load(&destination.repository).await.unwrap();
         let last_copy = backups
-            .latest_with_bucket(&manifest.cluster, "far")
+            .latest_with_bucket(&manifest.history, "far")
             .unwrap();
         let new_cluster = Cluster::in_regions(&["us"]);
         let new = new_cluster.client();

@@ -374,7 +374,7 @@ async fn partial_backups_displace_neither_a_complete_one_nor_a_last_copy() {
 
     let backups = BackupCatalog::load(&to.repository).await.unwrap();
     let last_copy = backups
-        .latest_with_bucket(&complete.cluster, "late")
+        .latest_with_bucket(&complete.history, "late")
         .unwrap();
     assert_eq!(last_copy.number, 4);
     let restored = to.restore_with(&new, last_copy, &only("late")).await;
@@ -391,8 +391,8 @@ async fn every_schedule_warns_until_the_latest_backup_is_complete() {
     put_into(&client, &["a", "z"]).await;
     let to = Destination::new();
     let mut schedule = Schedule::new(Duration::from_secs(3_600), None);
-    let id = to.back_up(&without(&client, &["a"])).await.cluster;
-    let next = schedule.poll(&to.repository, &id, Duration::ZERO).await;
+    to.back_up(&without(&client, &["a"])).await;
+    let next = schedule.poll(&client, &to.repository, Duration::ZERO).await;
     assert!(matches!(next.unwrap(), ScheduleDecision::Wait(_)));
     assert_eq!(schedule.missing_buckets(), ["a"]);
     let warning = schedule.warning(&to.repository).unwrap();
@@ -421,8 +421,8 @@ async fn partial_backups_are_retried_three_times_in_a_row() {
         (&healthy, 60),
         (&failing, 5),
     ] {
-        let id = to.back_up(client).await.cluster;
-        let next = schedule.poll(&to.repository, &id, Duration::ZERO).await;
+        to.back_up(client).await;
+        let next = schedule.poll(client, &to.repository, Duration::ZERO).await;
         assert!(
             matches!(next, Ok(ScheduleDecision::Wait(wait)) if wait.as_secs() == minutes * 60),
             "{next:?} instead of {minutes} min"

@@ -180,9 +180,8 @@ async fn back_up_if_due(
 ) -> Result<Duration, Error> {
     let repository = config.open_with_timeout().await?;
     let layout = client.layout();
-    let cluster = layout.cluster().to_string();
     let rank = layout.nodes().iter().filter(|node| node.id < me).count() as u32;
-    let next = schedule.poll(&repository, &cluster, STAGGER * rank).await?;
+    let next = schedule.poll(client, &repository, STAGGER * rank).await?;
     report.update_from_schedule(schedule, &repository);
     match next {
         ScheduleDecision::Wait(pause) => {
@@ -208,9 +207,17 @@ async fn back_up_if_due(
     let uploaded = backup.uploaded;
     let partial = backup.is_partial();
     let to = config.redacted_location();
-    tracing::info!(to, keys, uploaded, partial, "backup completed");
+    let history = backup.history.number;
+    tracing::info!(to, history, keys, uploaded, partial, "backup completed");
     if created.is_first {
         tracing::warn!(to, "no previous backup found");
+    }
+    if created.is_new_history {
+        tracing::warn!(
+            to,
+            history,
+            "cluster was copied or reverted; started a new backup history"
+        );
     }
     if backup.lacks_region {
         tracing::warn!("region unreachable; backup may be missing its latest writes");

@@ -1,5 +1,7 @@
 //! `quorate backup`
 
+mod choice;
+mod prune;
 mod restore;
 mod verify;
 
@@ -13,11 +15,13 @@ use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Uid, geteuid};
 use quorate_backup::{
     BackupCatalog, CorruptFile, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
-    PruneOptions, Repository, RetentionPolicy, local_directory,
+    Repository, local_directory,
 };
 use quorate_protocol::{format_seconds, format_timestamp};
 use serde_json::json;
 
+use self::choice::history_label;
+use self::prune::PruneArgs;
 use self::restore::RestoreArgs;
 use self::verify::VerifyArgs;
 use crate::failure::Failure;
@@ -97,32 +101,6 @@ struct ListArgs {
     /// Backup location
     #[arg(long, value_name = "LOCATION")]
     from: String,
-
-    #[command(flatten)]
-    key: KeyArgs,
-}
-
-/// Delete old backups and reclaim their space immediately
-///
-/// A partial backup never causes the deletion of a complete backup, or of the latest copy of a
-/// bucket that the partial backup lacks.
-///
-/// Do not prune a backup that is being restored. Automatic pruning by the nodes has a grace period
-/// of one day.
-#[derive(Args)]
-struct PruneArgs {
-    /// Backup location
-    #[arg(long, value_name = "LOCATION")]
-    from: String,
-
-    /// Retention policy: 24h,7d,4w keeps all backups from the last 24 hours, plus 7 daily and 4
-    /// weekly backups. Periods without backups do not count, and the latest backup is always kept
-    #[arg(long, value_name = "POLICY")]
-    keep: RetentionPolicy,
-
-    /// Only show what would be deleted
-    #[arg(long)]
-    dry_run: bool,
 
     #[command(flatten)]
     key: KeyArgs,
@@ -314,6 +292,7 @@ impl CreateArgs {
             manifest,
             is_continued,
             is_first,
+            is_new_history,
             failures,
         } = created;
         if is_first {
@@ -321,6 +300,13 @@ impl CreateArgs {
             remark(&format!(
                 "no previous backup of this cluster found at {to}; uploaded a full backup (if \
                  unexpected, check that the file system is mounted)"
+            ));
+        }
+        let history = manifest.history.number;
+        if is_new_history {
+            remark(&format!(
+                "this cluster did not make the latest backup, so it was copied or reverted; \
+                 started history {history}, which a restore selects with --history {history}"
             ));
         }
         if is_continued {
@@ -376,7 +362,8 @@ fn manifest_to_json(manifest: &Manifest) -> serde_json::Value {
     json!({
         "time": format_timestamp(manifest.started_ms),
         "seconds": (manifest.finished_ms - manifest.started_ms) as f64 / 1e3,
-        "cluster": manifest.cluster,
+        "cluster": manifest.history.cluster,
+        "history": manifest.history.number,
         "keys": manifest.keys(),
         "bytes": manifest.bytes(),
         "uploaded": manifest.uploaded,
@@ -410,49 +397,6 @@ async fn load_catalog(repository: &Repository, location: &str) -> Result<BackupC
         )));
     }
     Ok(backups)
-}
-
-/// Selects the latest backup that started at or before `at`. If the location holds backups of
-/// several clusters, `cluster` is required. Otherwise, this could select an empty backup written by
-/// the replacement of a lost cluster.
-fn select_backup(
-    backups: &BackupCatalog,
-    cluster: Option<&str>,
-    at: Option<u64>,
-    location: &str,
-) -> Result<Manifest, Failure> {
-    let mut latest = backups.latest(at);
-    latest.retain(|backup| cluster.is_none_or(|c| backup.cluster.starts_with(c)));
-    if latest.len() > 1 {
-        let clusters: Vec<String> = latest
-            .iter()
-            .map(|backup| {
-                let id = short_cluster_id(backup);
-                let keys = backup.keys();
-                let time = format_timestamp(backup.started_ms);
-                format!("--cluster {id}: {keys} keys, {time}")
-            })
-            .collect();
-        return Err(Failure::new(format!(
-            "{location} contains backups of multiple clusters; select one:\n{}",
-            clusters.join("\n")
-        )));
-    }
-    latest.pop().cloned().ok_or_else(|| {
-        Failure::NotFound(match at {
-            None => format!("no matching backup found at {location}"),
-            Some(at) => format!(
-                "no backup found at {location} that started at or before {}; see `quorate backup \
-                 list`",
-                format_timestamp(at)
-            ),
-        })
-    })
-}
-
-/// Returns the abbreviated cluster id.
-fn short_cluster_id(manifest: &Manifest) -> &str {
-    manifest.cluster.get(..8).unwrap_or(&manifest.cluster)
 }
 
 fn print_damage(damage: &[CorruptFile]) {
@@ -491,7 +435,7 @@ impl ListArgs {
         let mut table = output::table(&headings);
         for backup in &backups {
             table.add_row([
-                short_cluster_id(backup).to_owned(),
+                history_label(backup, &backups),
                 format_timestamp(backup.started_ms),
                 format_seconds((backup.finished_ms - backup.started_ms) / 1_000),
                 backup.user_buckets().count().to_string(),
@@ -502,54 +446,5 @@ impl ListArgs {
             ]);
         }
         output::lines(&table.trim_fmt())
-    }
-}
-
-impl PruneArgs {
-    fn run(self, format: Format) -> Result<(), Failure> {
-        let pruned = runtime::block_on(async {
-            let repository = self.key.open(&self.from)?;
-            let options = PruneOptions {
-                at_once: true,
-                dry_run: self.dry_run,
-                ..PruneOptions::default()
-            };
-            let pruned = quorate_backup::prune(&repository, &self.keep, options).await;
-            pruned.map_err(|error| match error {
-                Error::UnsupportedVersion { .. } => {
-                    Failure::new(format!("prune failed: {error}; nothing was deleted"))
-                }
-                error => backup_failure(error),
-            })
-        })?;
-        if format == Format::Json {
-            let times = pruned
-                .backups
-                .iter()
-                .map(|old| format_timestamp(old.started_ms));
-            return output::json(&json!({
-                "deleted": times.collect::<Vec<_>>(),
-                "kept": pruned.kept,
-                "files": pruned.files,
-                "bytes": pruned.bytes,
-            }));
-        }
-        for path in &pruned.unreadable {
-            remark(&format!(
-                "invalid backup {path}: corrupt or unrecognized file"
-            ));
-        }
-        let would = if self.dry_run { "would be " } else { "" };
-        for old in &pruned.backups {
-            let cluster = short_cluster_id(old);
-            let time = format_timestamp(old.started_ms);
-            output::line(&format!("{cluster}  {time}  {would}deleted"))?;
-        }
-        output::line(&format!(
-            "{} {would}deleted, {} kept: {} {would}freed",
-            pluralize(pruned.backups.len() as u64, "backup"),
-            pruned.kept,
-            human_bytes(pruned.bytes),
-        ))
     }
 }

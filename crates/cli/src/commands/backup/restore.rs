@@ -8,9 +8,9 @@ use quorate_backup::{Progress, RestoreOptions, bucket_flags};
 use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
+use super::choice::HistoryArgs;
 use super::{
     KeyArgs, damage_as_json, load_catalog, pluralize, print_damage, rate_limit, run_with_progress,
-    select_backup, short_cluster_id,
 };
 use crate::failure::Failure;
 use crate::output::{self, Format, remark};
@@ -33,9 +33,8 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp, overrides_with = "at")]
     at: Option<u64>,
 
-    /// Source cluster id or id prefix, if the location contains backups of several clusters
-    #[arg(long = "cluster", value_name = "ID", overrides_with = "from_cluster")]
-    from_cluster: Option<String>,
+    #[command(flatten)]
+    history: HistoryArgs,
 
     /// Buckets to restore, comma-separated [default: all]
     #[arg(long = "bucket", value_name = "BUCKET", value_delimiter = ',')]
@@ -102,18 +101,19 @@ impl RestoreArgs {
             };
             buckets.insert(bucket.clone(), name.clone());
         }
-        let options = RestoreOptions {
+        let mut options = RestoreOptions {
             buckets: Some(buckets).filter(|buckets| !buckets.is_empty()),
             continues: self.continues,
             credentials: self.credentials,
+            history: None,
             bytes_per_second: rate_limit(self.bytes_per_second),
         };
-        let (backups, manifest, restored) = runtime::block_on_workers(async {
+        let (backups, history, manifest, restored) = runtime::block_on_workers(async {
             let client = self.key.cluster.connect().await?;
             let repository = self.key.open(&self.from)?;
             let backups = load_catalog(&repository, &self.from).await?;
-            let manifest =
-                select_backup(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
+            let (history, manifest) = self.history.select_backup(&backups, self.at, &self.from)?;
+            options.history = Some(history.clone());
             let time = format_timestamp(manifest.started_ms);
             remark(&format!("restoring backup from {time}"));
             let progress = Progress::default();
@@ -127,14 +127,14 @@ impl RestoreArgs {
             )
             .await;
             if restored.is_err() && (progress.keys() > 0 || progress.keys_expected().is_some()) {
-                let cluster = short_cluster_id(&manifest);
+                let cluster = history.short_cluster();
                 let flags = self.resume_flags();
                 remark(&format!(
                     "to resume, rerun with: --at {time} --cluster {cluster} {flags}"
                 ));
             }
             let restored = restored?;
-            Ok((backups, manifest, restored))
+            Ok((backups, history, manifest, restored))
         })?;
         if let Some(ms) = restored.credentials_ms {
             let time = format_timestamp(ms);
@@ -149,7 +149,7 @@ impl RestoreArgs {
         }
         let mut missing = Vec::new();
         for bucket in &restored.missing {
-            let latest = backups.latest_with_bucket(&manifest.cluster, bucket);
+            let latest = backups.latest_with_bucket(&history, bucket);
             let time = latest.map(|latest| format_timestamp(latest.started_ms));
             let hint = match &time {
                 Some(time) if bucket == quorate_protocol::CLUSTER_BUCKET => {

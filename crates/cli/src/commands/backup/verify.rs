@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use quorate_backup::{Manifest, Progress};
+use quorate_backup::{HistoryId, Manifest, Progress};
 use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
+use super::choice::{HistoryArgs, history_label};
 use super::{
     KeyArgs, completeness_text, damage_as_json, load_catalog, print_damage, run_with_progress,
-    select_backup, short_cluster_id,
 };
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -17,7 +17,7 @@ use crate::runtime;
 
 /// Verify backup integrity by reading all data
 ///
-/// The exit code is 1 if the latest backup of a cluster is damaged or partial, or a backup cannot
+/// The exit code is 1 if the latest backup of a history is damaged or partial, or a backup cannot
 /// be read.
 #[derive(Args)]
 pub(super) struct VerifyArgs {
@@ -29,9 +29,8 @@ pub(super) struct VerifyArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
     at: Option<u64>,
 
-    /// Filter by cluster id or id prefix
-    #[arg(long = "cluster", value_name = "ID")]
-    of_cluster: Option<String>,
+    #[command(flatten)]
+    history: HistoryArgs,
 
     #[command(flatten)]
     key: KeyArgs,
@@ -42,14 +41,9 @@ impl VerifyArgs {
         let (backups, unreadable, verified) = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
             let found = load_catalog(&repository, &self.from).await?;
-            let cluster = self.of_cluster.as_deref();
             let backups = match self.at {
-                None => found
-                    .all
-                    .into_iter()
-                    .filter(|backup| cluster.is_none_or(|id| backup.cluster.starts_with(id)))
-                    .collect(),
-                Some(_) => vec![select_backup(&found, cluster, self.at, &self.from)?],
+                None => self.history.matching_backups(&found),
+                Some(_) => vec![self.history.select_backup(&found, self.at, &self.from)?.1],
             };
             let damaged = found.damaged;
             if backups.is_empty() {
@@ -69,7 +63,8 @@ impl VerifyArgs {
             Format::Json => {
                 let backups = backups.iter().map(|backup| {
                     json!({
-                        "cluster": backup.cluster,
+                        "cluster": backup.history.cluster,
+                        "history": backup.history.number,
                         "time": format_timestamp(backup.started_ms),
                         "complete": is_complete(backup),
                         "partial": backup.is_partial(),
@@ -93,7 +88,7 @@ impl VerifyArgs {
                         "damaged".to_owned()
                     };
                     table.add_row([
-                        short_cluster_id(backup).to_owned(),
+                        history_label(backup, &backups),
                         format_timestamp(backup.started_ms),
                         backup.keys().to_string(),
                         state,
@@ -102,9 +97,9 @@ impl VerifyArgs {
                 output::lines(&table.trim_fmt())?;
             }
         }
-        let latest: BTreeMap<&String, &Manifest> = backups
+        let latest: BTreeMap<&HistoryId, &Manifest> = backups
             .iter()
-            .map(|backup| (&backup.cluster, backup))
+            .map(|backup| (&backup.history, backup))
             .collect();
         Failure::reported_unless(unreadable.is_empty() && latest.into_values().all(is_complete))
     }
