@@ -109,7 +109,7 @@ fn a_stray_write_does_not_break_a_restore_after_a_drop() {
 
 #[test]
 #[ignore = "slow"]
-fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported() {
+fn without_auto_creation_automatic_buckets_are_written_backed_up_restored_and_imported() {
     let (mut cluster, addresses) = start_redis(1, &[]);
     run(&cluster, "put carts ada milk");
     let mut redis = RedisClient::connect(&addresses[0]);
@@ -122,13 +122,13 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     cluster.await_all();
 
     let mut redis = RedisClient::connect(&addresses[0]);
-    assert_not_found(&cluster, "carts");
+    run(&cluster, "put carts eve tea");
     assert_not_found(&cluster, "typo");
     assert_problem(&cluster, "carts/keys/bob", "key-not-found");
     assert_problem(&cluster, "typo/keys/bob", "bucket-not-found");
-    assert_database_not_found(&mut redis);
-    assert!(redis.call(&["FLUSHDB"]).starts_with('-'));
     assert_eq!(redis.call(&["GET", "k"]), "v");
+    assert_eq!(redis.call(&["FLUSHDB"]), "+OK");
+    assert_eq!(redis.call(&["SET", "k", "v"]), "+OK");
 
     let restore = back_up(&cluster);
     let export = cluster.dir().join("export").display().to_string();

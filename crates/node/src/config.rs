@@ -60,7 +60,7 @@ pub struct BucketDefaults {
     pub dw: Quorum,
     /// Whether fallbacks may take the place of unreachable primaries.
     pub sloppy: bool,
-    /// Whether clients may write to such buckets.
+    /// Whether a write creates a missing bucket. Redis databases are created either way.
     pub auto_create: bool,
 }
 

@@ -248,7 +248,7 @@ fn without_auto_creation_a_write_creates_no_bucket() {
     let mut c = Cluster::with(&["here"; 3], defaults, Limits::default()).comparing_tables();
     let before = c.nodes[0].inspect().buckets();
     assert_not_found(&mut c, 0, put("k", "v").in_bucket("typo"));
-    assert_not_found(&mut c, 0, auto_create());
+    assert_not_found(&mut c, 0, put("k", "v").in_bucket(DATABASE));
     assert_eq!(c.nodes[0].inspect().buckets(), before);
 
     let own = put("k", "v").in_bucket(CLUSTER_BUCKET);
@@ -321,18 +321,55 @@ fn without_auto_creation_an_unused_superseded_generation_reads_as_empty() {
 }
 
 #[test]
-fn without_auto_creation_existing_buckets_are_readable_and_can_be_created() {
+fn without_auto_creation_a_database_is_still_created_for_its_first_write() {
+    let mut c = cluster();
+    disable_auto_creation(&mut c);
+    for _ in 0..2 {
+        assert!(!c.call_and_wait(0, auto_create()).bucket().created);
+        assert_written(&mut c, 0, set("k"));
+        manage(&mut c, 0, BucketAction::Clear);
+        assert_written(&mut c, 0, set("other"));
+        assert_eq!(keys(&mut c, DATABASE), ["other"]);
+        manage(&mut c, 0, BucketAction::Drop);
+    }
+}
+
+/// A node that misses the creation would acknowledge puts in the old generation.
+#[test]
+fn without_auto_creation_a_creation_does_not_replace_an_empty_automatic_bucket() {
+    let mut c = cluster();
+    c.store(0, put("k", "v"));
+    assert_written(&mut c, 0, delete("k"));
+    disable_auto_creation(&mut c);
+
+    let lww = BucketAction::Create(with_kind(BucketKind::Lww));
+    c.disconnect(2);
+    assert_written(&mut c, 2, put("raced", "v").with(w(1)));
+    let response = c.call_and_wait(0, bucket(BUCKET, lww.clone()));
+    assert_contains(&response.rejection(), "drop it first");
+    c.reconnect(2);
+    c.run_for(30 * SECOND);
+    assert_eq!(c.read_all("raced"), ["v"]);
+
+    c.manage(0, BucketAction::Drop);
+    assert_not_found(&mut c, 0, put("k", "v"));
+    assert_eq!(c.manage(0, lww).kind, "lww");
+}
+
+#[test]
+fn without_auto_creation_existing_buckets_stay_writable_and_can_be_created() {
     let mut c = cluster();
     c.store(0, put("k", "old"));
     c.call_and_wait(0, auto_create()).bucket();
     assert_written(&mut c, 0, set("k"));
     disable_auto_creation(&mut c);
 
-    assert_not_found(&mut c, 0, put("k", "new"));
-    assert_not_found(&mut c, 0, set("other"));
-    assert_eq!(c.read_all("k"), ["old"]);
+    for at in 0..3 {
+        c.store(at, put("k", "new"));
+        assert_written(&mut c, at, set("k"));
+    }
+    assert_eq!(c.read_all("k"), ["new"]);
     assert_eq!(c.call(0, get("other")), absent());
-    assert_written(&mut c, 0, run("k", "GET").in_bucket(DATABASE));
     let Response::Buckets(listed) = c.call(0, Request::Buckets) else {
         panic!("no list of buckets");
     };

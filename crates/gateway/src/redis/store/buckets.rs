@@ -98,16 +98,9 @@ impl Store {
     async fn find_or_create_bucket(&self) -> Result<(), Error> {
         let bucket = self.caller.bucket();
         let kind = BucketKind::Redis;
-        match self.send_request(BucketAction::Show).await {
-            Response::Bucket(info) if !info.accepts_writes => {
-                let reason = format!(
-                    "bucket not found: '{bucket}' (dropped, or auto_create_buckets is false); \
-                     run `quorate bucket create {bucket} --kind redis`"
-                );
-                return Err(Error::Unavailable(reason.into()));
-            }
-            Response::Bucket(info) if info.kind == kind.name() => return Ok(()),
-            _ => {}
+        let shown = self.send_request(BucketAction::Show).await;
+        if matches!(shown, Response::Bucket(info) if info.kind == kind.name()) {
+            return Ok(());
         }
         let still_creating =
             || Error::Loading(format!("bucket '{bucket}' is being created").into());

@@ -6,9 +6,10 @@
 //! Entries come from schema changes on any node, from peers that forward them, and from table
 //! comparisons, which two nodes run on every connect and periodically.
 //!
-//! A client may write to a bucket that no client has created. The bucket then has the default
-//! properties, and the first write adds its entry. Records contain only a hash of the bucket name,
-//! so bucket listings and backups could not find them without this entry.
+//! With [`BucketDefaults::auto_create`], a client may write to a bucket that no client has created.
+//! The bucket then has the default properties, and the first write adds its entry. Records contain
+//! only a hash of the bucket name, so bucket listings and backups could not find them without this
+//! entry.
 //!
 //! *Invariant:* each generation of a bucket has exactly one keyspace, kind and partition key
 //! separator. Creating a bucket with non-default values for these begins a new generation. A bucket
@@ -79,7 +80,7 @@ pub(crate) struct BucketPolicy {
     pub(crate) ttl_ms: Option<u64>,
     /// Whether the table marks the bucket as in use ([`BucketEntry::is_in_use`]).
     pub(crate) is_in_use: bool,
-    /// Whether the bucket was created explicitly, or may be created automatically.
+    /// Whether the bucket exists, or a write may create it.
     pub(crate) accepts_writes: bool,
     /// The rule for storing related keys in the same partition.
     pub(crate) grouping: KeyGrouping,
@@ -134,7 +135,7 @@ fn accepts_writes(entry: &BucketEntry, defaults: &BucketDefaults) -> bool {
     if entry.is_explicit {
         entry.properties.is_some()
     } else {
-        defaults.auto_create || entry.name == CLUSTER_BUCKET
+        entry.is_in_use() || defaults.auto_create || entry.name == CLUSTER_BUCKET
     }
 }
 

@@ -71,12 +71,6 @@ impl BucketCatalog {
                 let bucket = MissingResource::Bucket(current.name, MissingBucketCause::NotCreated);
                 return Err(Rejection::NotFound(bucket));
             }
-            BucketAction::Clear if !accepts_writes(&current, &self.defaults) => {
-                return Err(Rejection::InvalidArgument(format!(
-                    "auto-created bucket '{name}' is read-only: auto_create_buckets is false; \
-                     create the bucket explicitly"
-                )));
-            }
             BucketAction::Drop | BucketAction::Clear => {
                 // Dropping a Redis database advances the generation by 2, so that the drop wins a
                 // merge with a concurrent `FLUSHDB`, which advances it by 1.
@@ -117,7 +111,7 @@ impl BucketCatalog {
                     "invalid {DATABASE_KIND} database name '{name}'; create the bucket explicitly"
                 )));
             }
-            BucketAction::AutoCreateDatabase if !accepts_writes(&current, &self.defaults) => {
+            BucketAction::AutoCreateDatabase if current.is_explicit && !is_created => {
                 return Err(not_found(&current));
             }
             BucketAction::Create(_)
@@ -213,6 +207,11 @@ impl BucketCatalog {
                 "immutable bucket property: kind, consistency and group_by of '{name}' are fixed \
                  at creation; create a new bucket"
             )));
+        } else if self.protects_automatic_bucket(&current) {
+            return Err(Rejection::Conflict(format!(
+                "bucket '{name}' was created automatically, and its kind, consistency, group_by \
+                 and keyspace are fixed; drop it first, or use another name"
+            )));
         } else {
             superseded::new_generation_entry(&current, next, placement.keyspace_id(), is_explicit)?
         };
@@ -222,6 +221,14 @@ impl BucketCatalog {
             entry,
             must_be_empty: !keeps_generation,
         })
+    }
+
+    /// Whether a creation must not replace this automatic bucket, even if it is empty: the new
+    /// generation would hide concurrent puts. Rejecting it is useless if a write may create the
+    /// bucket again after a drop.
+    fn protects_automatic_bucket(&self, current: &BucketEntry) -> bool {
+        let may_be_recreated = self.defaults.auto_create || is_database_name(&current.name);
+        accepts_writes(current, &self.defaults) && !may_be_recreated
     }
 
     /// Validates bucket properties against the newest layout, and returns the resulting placement.
