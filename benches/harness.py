@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "tests/redis"))
 import resp as resp  # noqa: E402
 from nodes import ENVIRONMENT, Nodes  # noqa: E402
+from nodes import OPEN_SETTINGS as OPEN_SETTINGS  # noqa: E402
 from nodes import free_ports as free_ports  # noqa: E402
 
 # The colours are from the palette of Okabe and Ito.

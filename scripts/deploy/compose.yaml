@@ -23,9 +23,9 @@ x-node: &node
     # several nodes, they share these ports.
     QUORATE_HTTP_LISTEN: 0.0.0.0:8080
     QUORATE_ADMIN_LISTEN: 0.0.0.0:8080
+    # Plain HTTP. Clients still need a token. This command copies the first one:
+    # docker compose cp node-1:/var/lib/quorate/cluster/client/token.header .
     QUORATE_HTTP_INSECURE: "true"
-    # Other containers can use these names in URLs.
-    QUORATE_HTTP_HOSTS: node-1,node-2,node-3,node-4
     # Per node. Otherwise each container takes the whole memory of the machine for its own.
     QUORATE_MEMORY_BYTES: 1 GiB
   restart: unless-stopped

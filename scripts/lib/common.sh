@@ -28,6 +28,10 @@ die() {
     exit 1
 }
 
+# Makes the servers and gateways that this script starts require no token, and create buckets on
+# their first write. For checks and benchmarks that are about something else.
+use_open_settings() { export QUORATE_HTTP_AUTHENTICATION=none QUORATE_AUTO_CREATE_BUCKETS=true; }
+
 # Whether any of these programs is installed.
 has() { command -v "$@" >/dev/null 2>&1; }
 

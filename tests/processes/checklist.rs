@@ -13,7 +13,7 @@ const CHECKLIST: &str = include_str!("../../docs/operating/checklist.md");
 fn a_node_runs_with_the_example_configuration() {
     let (_, rest) = CHECKLIST.split_once("```toml\n").expect("an example");
     let (example, _) = rest.split_once("```").expect("the end of the example");
-    let mut cluster = Cluster::init_as(1, 0, &["--partitions", "16"]);
+    let mut cluster = Cluster::init_with_defaults(1, 0, &["--partitions", "16"]);
     let dir = cluster.dir().join("cluster");
     fs::write(cluster.node_config(1), example).unwrap();
     write_certificate(&dir);

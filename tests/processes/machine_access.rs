@@ -31,15 +31,15 @@ fn start_machine() -> (Cluster, Vec<String>) {
         assert_says(&config, &table);
         config = config.replace(&table, &format!("{table}redis_listen = \"{address}\"\n"));
     }
-    let settings: [&str; 5] = [
+    let settings: [&str; 4] = [
         &format!("machine_redis_listen = \"{}\"", redis[0]),
-        r#"http_authentication = "token""#,
         r#"http_idle_timeout = "1h""#,
         r#"log_format = "json""#,
         &config,
     ];
     std::fs::write(&file, settings.join("\n")).unwrap();
     let mut server = quorate_command();
+    server.env_remove("QUORATE_HTTP_AUTHENTICATION");
     cluster.start_node_as(1, server.args(["server", "--config"]).arg(file));
     (1..=NODES).for_each(|node| cluster.await_node(node));
     (cluster, redis)

@@ -31,6 +31,7 @@ mod corruption;
 mod counting;
 mod crdt;
 mod damaged_files;
+mod defaults;
 mod dev;
 mod disaster;
 mod distance;

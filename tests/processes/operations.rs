@@ -262,6 +262,7 @@ fn a_too_low_limit_on_open_files_is_rejected() {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("{limits}; exec \"$@\""), "sh"]);
         shell.arg(server.get_program()).args(server.get_args());
+        shell.envs(quorate_tests::OPEN_SETTINGS);
         shell
     };
     let rejected = run(&mut limited("ulimit -n 500")).expect(1);

@@ -96,7 +96,7 @@ fn issue_and_read(cluster: &Cluster, name: &str, flags: &str) {
 
 /// Starts a cluster with the settings of the production checklist, and replaces all its founders.
 fn production_cluster(location: &str) -> Cluster {
-    let mut cluster = Cluster::init_as(3, 4, &["--partitions", "16"]);
+    let mut cluster = Cluster::init_with_defaults(3, 4, &["--partitions", "16"]);
     write_certificate(&cluster_dir(&cluster));
     let key = quorate_backup::Key::generate();
     key.save(&cluster_dir(&cluster).join("backup.key")).unwrap();
@@ -179,7 +179,7 @@ fn the_archive_and_the_backups_recover_a_cluster_without_founders() {
     administer_from_archive(offsite);
     drop(old);
 
-    let mut new = Cluster::init_as(3, 0, &["--partitions", "16"]);
+    let mut new = Cluster::init_with_defaults(3, 0, &["--partitions", "16"]);
     follow(offsite, &new, "tar xzf", "");
     follow(offsite, &new, "cp /srv/old", "");
     let unpacked = offsite.join("old");

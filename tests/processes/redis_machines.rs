@@ -27,6 +27,7 @@ fn start_machine(nodes: u16) -> (Cluster, String, Vec<String>) {
     // Without SIGXFSZ, a write beyond the file size limit fails as on a full disk.
     let mut server = Command::new("sh");
     server.args(["-c", r#"trap '' XFSZ; exec "$0" server --config "$1""#]);
+    server.envs(quorate_tests::OPEN_SETTINGS);
     cluster.start_node_as(1, server.arg(quorate()).arg(file));
     (1..=nodes).for_each(|node| cluster.await_node(node));
     for address in &addresses {

@@ -39,6 +39,7 @@ fn start_on_volume(cluster: &mut Cluster, number: u16, size: &str) {
         ]);
     }
     command.arg(server.get_program()).args(server.get_args());
+    command.envs(quorate_tests::OPEN_SETTINGS);
     cluster.start_node_as(number, command.env("QUORATE_DATA_DIR", volume.join("data")));
 }
 

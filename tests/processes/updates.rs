@@ -37,7 +37,9 @@ enum Version {
 
 fn old_binary() -> Command {
     let release = std::env::var_os("TEST_QUORATE_OLD_BINARY").map(PathBuf::from);
-    Command::new(release.as_deref().unwrap_or(quorate()))
+    let mut command = Command::new(release.as_deref().unwrap_or(quorate()));
+    command.envs(quorate_tests::OPEN_SETTINGS);
+    command
 }
 
 /// The command that runs a node with this version.

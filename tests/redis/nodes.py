@@ -12,6 +12,9 @@ from pathlib import Path
 
 # Nodes and commands read variables with this prefix as settings.
 ENVIRONMENT = {name: text for name, text in os.environ.items() if not name.startswith("QUORATE_")}
+# Unless a test says otherwise, clients need no token, and a write creates its bucket.
+OPEN_SETTINGS = {"QUORATE_HTTP_AUTHENTICATION": "none", "QUORATE_AUTO_CREATE_BUCKETS": "true"}
+ENVIRONMENT |= OPEN_SETTINGS
 NO_PROXY = urllib.request.ProxyHandler({})
 # See tests/src/ports.rs for how tests reserve ports.
 PORT_BLOCKS = range(10_000, 16_000, 30)

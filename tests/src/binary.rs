@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 
+use crate::open::OPEN_SETTINGS;
+
 /// Returns the path of the `quorate` binary of the tests' build profile.
 ///
 /// Cargo builds it before the process tests. Benchmarks need
@@ -37,13 +39,15 @@ pub fn quorate() -> &'static Path {
 }
 
 /// Returns a command for the binary under test. It ignores the caller's environment variables that
-/// select a cluster, so that a test never writes to a developer's own cluster.
+/// select a cluster, so that a test never writes to a developer's own cluster. Servers and gateways
+/// get the [`OPEN_SETTINGS`].
 #[must_use]
 pub fn quorate_command() -> Command {
     let mut command = Command::new(quorate());
     for name in ["CONFIG", "ENDPOINT", "LOG", "REGION"] {
         command.env_remove(format!("QUORATE_{name}"));
     }
+    command.envs(OPEN_SETTINGS);
     command
 }
 

@@ -11,10 +11,12 @@ use tempfile::TempDir;
 use crate::binary::{CommandOutput, quorate_command, run};
 use crate::checker::BOUND;
 use crate::http;
+use crate::open::{OPEN_SETTINGS, remove_first_token, without_open_settings};
 use crate::ports::{free_address, free_base_port};
 use crate::process::{Process, wait_until};
 
-/// A cluster whose nodes are processes. Dropping it ends them.
+/// A cluster whose nodes are processes. Dropping it ends them. It is [open](OPEN_SETTINGS),
+/// unless [`Cluster::init_with_defaults`] has created it.
 #[derive(Debug)]
 pub struct Cluster {
     // Declared first, because the processes must end before the directory is deleted.
@@ -23,6 +25,7 @@ pub struct Cluster {
     members: u16,
     host: String,
     base_port: u16,
+    is_open: bool,
     dir: TempDir,
 }
 
@@ -93,7 +96,26 @@ impl Cluster {
     /// # Panics
     /// If its `init` fails.
     #[must_use]
-    pub fn init_by(mut init: Command, nodes: u16, room: u16, more: &[&str]) -> Cluster {
+    pub fn init_by(init: Command, nodes: u16, room: u16, more: &[&str]) -> Cluster {
+        let cluster = Cluster::run_init(init, nodes, room, more);
+        remove_first_token(&cluster.path("cluster"));
+        cluster
+    }
+
+    /// Like [`Cluster::init_as`], with the files and the settings that a user gets: clients need a
+    /// [token](Cluster::first_token), and must create their buckets.
+    ///
+    /// # Panics
+    /// If `quorate init` fails.
+    #[must_use]
+    pub fn init_with_defaults(nodes: u16, room: u16, more: &[&str]) -> Cluster {
+        Cluster {
+            is_open: false,
+            ..Cluster::run_init(quorate_command(), nodes, room, more)
+        }
+    }
+
+    fn run_init(mut init: Command, nodes: u16, room: u16, more: &[&str]) -> Cluster {
         let dir = tempfile::tempdir().expect("a temporary directory");
         // Machines with several nodes count down from the base port.
         let machines_max = if more.contains(&"--nodes-per-machine") {
@@ -107,6 +129,7 @@ impl Cluster {
             members: nodes,
             host: "127.0.0.1".to_owned(),
             base_port,
+            is_open: true,
             dir,
         };
         // Only this process shall receive Ctrl-C. It then removes the directory.
@@ -127,6 +150,7 @@ impl Cluster {
             members: nodes,
             host: host.to_owned(),
             base_port,
+            is_open: true,
             dir,
         }
     }
@@ -146,6 +170,18 @@ impl Cluster {
     #[must_use]
     pub fn client_config(&self) -> PathBuf {
         self.path("cluster/client.toml")
+    }
+
+    /// The token that `quorate init` has created.
+    ///
+    /// # Panics
+    /// If its file is missing or invalid.
+    #[must_use]
+    pub fn first_token(&self) -> String {
+        let header = std::fs::read_to_string(self.path("cluster/client/token.header"));
+        let header = header.expect("the token file");
+        let token = header.trim_end().strip_prefix("Authorization: Bearer ");
+        token.expect("an HTTP header").to_owned()
     }
 
     /// The path of a node's configuration. Nodes are numbered from 1.
@@ -222,6 +258,9 @@ impl Cluster {
             .arg("server")
             .arg("--config")
             .arg(self.node_config(number));
+        if !self.is_open {
+            without_open_settings(&mut server);
+        }
         server
     }
 
@@ -235,6 +274,9 @@ impl Cluster {
             .args(["-c", &format!("{line}; exec \"$@\""), "sh"])
             .arg(server.get_program())
             .args(server.get_args());
+        if self.is_open {
+            command.envs(OPEN_SETTINGS);
+        }
         command
     }
 

@@ -317,6 +317,7 @@ fn server_imports_follow_the_layers() {
     ];
     assert_layers("server", &[], layers);
     let run = &[
+        "first_token",
         "access event removal revocations saturated_flows start_error",
         "backend data_dir frontends host_sample peers",
         "backups machine supervision",

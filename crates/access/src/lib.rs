@@ -25,6 +25,7 @@
 //! ```
 
 pub mod audit;
+mod first_token;
 mod grant;
 mod permissions;
 mod principals;
@@ -32,6 +33,7 @@ mod role;
 mod table;
 mod throttled_clients;
 
+pub use first_token::FirstToken;
 pub use grant::{BucketPattern, Grant};
 pub use role::Role;
 pub use table::{AccessTable, AuthError, Credential, CredentialKind, TOKEN_PREFIX};

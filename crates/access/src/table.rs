@@ -10,6 +10,7 @@ use quorate_protocol::{Rejection, Request, Revocations, format_timestamp_s};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
+use crate::first_token::FirstToken;
 use crate::grant::Grant;
 use crate::has_all_roles;
 use crate::permissions::{RequiredPermission, Scope, required_permissions};
@@ -272,6 +273,11 @@ impl AccessTable {
         &self.credentials
     }
 
+    /// Whether there is an entry for this token hash or certificate name, even an unknown one.
+    pub(crate) fn has_entry(&self, key: &str) -> bool {
+        self.credentials.contains_key(key) || self.unknown.contains_key(key)
+    }
+
     /// All credentials, sorted by name.
     #[must_use]
     pub fn all(&self) -> Vec<&Credential> {
@@ -292,7 +298,7 @@ impl AccessTable {
         expires_s: Option<u64>,
         random: [u8; 32],
     ) -> Result<String, String> {
-        let token = format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random));
+        let token = format_token(random);
         let kind = CredentialKind::Token;
         self.add(hash_token(&token), name, kind, grant, now_s, expires_s)?;
         Ok(token)
@@ -350,7 +356,7 @@ impl AccessTable {
         Ok(())
     }
 
-    fn add(
+    pub(crate) fn add(
         &mut self,
         key: String,
         name: &str,
@@ -419,6 +425,8 @@ impl AccessTable {
     fn purge_old_entries(&mut self, now_s: u64) {
         self.credentials.retain(|_, old| {
             let ended = match old.kind {
+                // Nodes would add the first token again if its entry were missing.
+                CredentialKind::Token if old.name == FirstToken::NAME => None,
                 CredentialKind::Token => old.revoked_s.or(old.expires_s),
                 // Entries of revoked certificates are kept forever. Several certificates may share
                 // this name, and an older one may expire last. Reusing the name would make that
@@ -552,9 +560,14 @@ fn precedence(entry: &Json) -> (u64, bool, u64) {
     (generation, is_revoked, created_s)
 }
 
+/// Returns the text of the token with these random bytes.
+pub(crate) fn format_token(random: [u8; 32]) -> String {
+    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random))
+}
+
 /// The hash under which a token is stored. A token has 256 random bits, so no one can guess it from
 /// its hash, and a fast hash function is sufficient.
-fn hash_token(token: &str) -> String {
+pub(crate) fn hash_token(token: &str) -> String {
     blake3::hash(token.as_bytes()).to_hex().to_string()
 }
 

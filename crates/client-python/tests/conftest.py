@@ -34,7 +34,7 @@ def url(pytestconfig: pytest.Config) -> str:
 def nodes(url: str) -> list[str]:
     """The URLs of all nodes of the cluster."""
     if "QUORATE_CONFIG" in os.environ:
-        return _cluster.urls()
+        return _cluster.find().urls
     with urlopen(f"{url}/v1/cluster/layout") as response:
         return [f"http://{node['http']}" for node in json.load(response)["nodes"]]
 

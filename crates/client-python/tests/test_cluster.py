@@ -22,7 +22,7 @@ def test_the_running_dev_cluster_is_found(tmp_path: Path, monkeypatch: pytest.Mo
         Client()
     with state.open() as running:
         fcntl.flock(running, fcntl.LOCK_EX)
-        assert _cluster.urls() == ["http://a", "http://b"]
+        assert _cluster.find().urls == ["http://a", "http://b"]
         Client()
 
 
@@ -34,3 +34,17 @@ def test_a_configuration_without_urls_is_rejected(
     monkeypatch.setenv("QUORATE_CONFIG", str(config))
     with pytest.raises(ValueError, match="has no URLs"):
         Client()
+
+
+def test_an_invalid_token_file_is_named_but_not_quoted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "client.toml"
+    config.write_text('urls = ["http://a"]\n')
+    monkeypatch.setenv("QUORATE_CONFIG", str(config))
+    (tmp_path / "client").mkdir()
+    (tmp_path / "client/token.header").write_text("quorate-access-1.abc\n")
+    with pytest.raises(ValueError, match="token.header: expected") as error:
+        Client()
+    assert "quorate-access" not in str(error.value)
+    Client(token="another")

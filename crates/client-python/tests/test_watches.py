@@ -137,7 +137,7 @@ def test_the_feature_flags_of_the_guide_follow_the_cluster(
 
 
 class Cluster:
-    """Three processes of nodes."""
+    """Three processes of nodes, with the default settings."""
 
     def __init__(self, binary: str, folder: Path) -> None:
         self._binary, self._folder = binary, folder
@@ -146,6 +146,8 @@ class Cluster:
         self.port_lock, base = reserve_ports()
         init = [binary, "init", str(folder), "--nodes", "3", "--base-port", str(base)]
         subprocess.run(init, env=self._env, check=True, capture_output=True)
+        self.config = folder / "client.toml"
+        self.token = (folder / "client/token.header").read_text().split()[-1]
         self.urls = [f"http://127.0.0.1:{base + at}" for at in (1, 2, 3)]
         self.nodes = [self._start(at) for at in (1, 2, 3)]
 
@@ -202,10 +204,11 @@ def cluster(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[Cluster]:
 def test_a_watch_reports_what_changed_while_its_node_was_killed(
     connect: Connect, cluster: Cluster
 ) -> None:
-    writer = connect(cluster.urls[2], timeout=60).bucket("b")
+    writer = connect(cluster.urls[2], token=cluster.token, timeout=60).bucket("b")
+    writer.ensure()
     for name in ("changed", "deleted", "same"):
         writer.put_json(name, 1, w="all")
-    bucket = connect(*cluster.urls[:2], timeout=60).bucket("b")
+    bucket = connect(*cluster.urls[:2], token=cluster.token, timeout=60).bucket("b")
     with closing(bucket.watch_prefix()) as every, closing(bucket.watch("deleted")) as one:
         assert contents(next(every)) == {"changed": 1, "deleted": 1, "same": 1}
         assert next(one).json() == 1
@@ -220,6 +223,19 @@ def test_a_watch_reports_what_changed_while_its_node_was_killed(
         writer.put_json("deleted", 4)
         assert contents(next(every)) == {"deleted": 4}
         assert next(one).json() == 4
+
+
+def test_the_first_token_is_sent_only_to_the_urls_of_its_configuration(
+    connect: Connect, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUORATE_CONFIG", str(cluster.config))
+    bucket = connect(timeout=60).bucket("b")
+    bucket.ensure()
+    with closing(bucket.watch("ada")) as watch:
+        assert not next(watch)
+    for client in connect(cluster.urls[0]), connect(token=""):
+        with pytest.raises(ProblemError, match="authentication required"):
+            client.buckets()
 
 
 class Streams(ThreadingHTTPServer):

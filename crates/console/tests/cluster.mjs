@@ -14,6 +14,8 @@ import { chromium } from "playwright-core";
 const binary = process.env.QUORATE_BINARY ?? "../../target/debug/quorate";
 // A server reads variables whose names begin with QUORATE_ as settings.
 const ownEnv = Object.entries(process.env).filter(([name]) => !name.startsWith("QUORATE_"));
+// Unless a test says otherwise, clients need no token, and a write creates its bucket.
+const openSettings = { QUORATE_HTTP_AUTHENTICATION: "none", QUORATE_AUTO_CREATE_BUCKETS: "true" };
 
 export const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
@@ -73,7 +75,7 @@ export class Cluster {
   /** Starts a cluster with these settings and options of `quorate init`. */
   static async start({ nodes = 3, settings = {}, options = [] } = {}) {
     const cluster = new Cluster();
-    cluster.env = { ...Object.fromEntries(ownEnv), ...settings };
+    cluster.env = { ...Object.fromEntries(ownEnv), ...openSettings, ...settings };
     cluster.dir = await mkdtemp(`${tmpdir()}/quorate-console-`);
     const base = (await freePorts(nodes)) - 1;
     await cluster.run("init", `${cluster.dir}/c`, "--nodes", nodes, "--base-port", base, ...options);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::Cluster;
 use tokio::task::JoinSet;
 
-use crate::http;
+use crate::http::Endpoint;
 use crate::record::{Key, Value, WriteHistory};
 
 /// The convergence timeout. A region that was down for a minute needs a few seconds.
@@ -20,10 +20,10 @@ const REPORTED_MAX: usize = 10;
 type NodeValues = BTreeMap<u16, Option<Value>>;
 
 /// Reads a key from all nodes, each from its own replica.
-async fn read_replicas(addresses: Vec<(u16, String)>, key: Key) -> (Key, NodeValues) {
+async fn read_replicas(endpoints: Vec<Endpoint>, key: Key) -> (Key, NodeValues) {
     let mut values_by_node = NodeValues::new();
-    for (node, address) in addresses {
-        values_by_node.insert(node, http::read_local_value(node, &address, &key).await);
+    for endpoint in endpoints {
+        values_by_node.insert(endpoint.node, endpoint.read_local_value(&key).await);
     }
     (key, values_by_node)
 }
@@ -64,13 +64,13 @@ async fn unconverged_keys(
         while reads.len() < KEYS_AT_ONCE
             && let Some(key) = keys.next()
         {
-            let addresses = key
+            let endpoints = key
                 .regions()
                 .iter()
                 .flat_map(|region| region.nodes())
-                .map(|node| (node, cluster.address(node)))
+                .map(|node| Endpoint::new(cluster, node))
                 .collect();
-            reads.spawn(read_replicas(addresses, key));
+            reads.spawn(read_replicas(endpoints, key));
         }
         let Some(Ok((key, values))) = reads.join_next().await else {
             return pending;

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
+use quorate_tests::Cluster;
 use serde_json::Value as Json;
 
 use crate::record::{DataType, Key, Value};
@@ -20,13 +21,13 @@ struct Response {
 }
 
 /// Sends a GET request. Returns `None` if the node did not respond.
-fn get(url: &str) -> Option<Response> {
+fn get(url: &str, token: Option<&str>) -> Option<Response> {
     static AGENT: OnceLock<ureq::Agent> = OnceLock::new();
-    let mut response = AGENT
-        .get_or_init(quorate_tests::http)
-        .get(url)
-        .call()
-        .ok()?;
+    let mut request = AGENT.get_or_init(quorate_tests::http).get(url);
+    if let Some(token) = token {
+        request = request.header("authorization", format!("Bearer {token}"));
+    }
+    let mut response = request.call().ok()?;
     let body = response.body_mut().read_to_vec().ok()?;
     // The write history converts invalid UTF-8 in the same way.
     let body = String::from_utf8_lossy(&body).into_owned();
@@ -40,23 +41,40 @@ fn get(url: &str) -> Option<Response> {
 
 /// Whether a URL responds with status 200.
 pub(crate) async fn is_ok(url: String) -> bool {
-    let response = tokio::task::spawn_blocking(move || get(&url)).await;
+    let response = tokio::task::spawn_blocking(move || get(&url, None)).await;
     matches!(response, Ok(Some(Response { status: 200, .. })))
 }
 
-/// The value that a node's own replica stores for a key. `None` if that replica did not respond.
-pub(crate) async fn read_local_value(node: u16, address: &str, key: &Key) -> Option<Value> {
-    let path = key.path();
-    let kind = key.kind;
-    let options = "r=one&sloppy=false&timeout=2s&explain=true";
-    let url = format!("http://{address}/v1/buckets/{path}?{options}");
-    let response = tokio::task::spawn_blocking(move || get(&url))
-        .await
-        .ok()??;
-    if !is_from_local_replica(&response.explanation?, &format!("node-{node}")) {
-        return None;
+/// A node's HTTP API, with a token for it.
+pub(crate) struct Endpoint {
+    pub(crate) node: u16,
+    address: String,
+    token: String,
+}
+
+impl Endpoint {
+    pub(crate) fn new(cluster: &Cluster, node: u16) -> Endpoint {
+        Endpoint {
+            node,
+            address: cluster.address(node),
+            token: cluster.first_token(),
+        }
     }
-    parse_value(kind, response.status, &response.body)
+
+    /// The value that the node's own replica stores for a key. `None` if it did not respond.
+    pub(crate) async fn read_local_value(&self, key: &Key) -> Option<Value> {
+        let path = key.path();
+        let options = "r=one&sloppy=false&timeout=2s&explain=true";
+        let url = format!("http://{}/v1/buckets/{path}?{options}", self.address);
+        let token = self.token.clone();
+        let response = tokio::task::spawn_blocking(move || get(&url, Some(&token)))
+            .await
+            .ok()??;
+        if !is_from_local_replica(&response.explanation?, &format!("node-{}", self.node)) {
+            return None;
+        }
+        parse_value(key.kind, response.status, &response.body)
+    }
 }
 
 /// Whether this node's replica returned the record, and no other replica did.

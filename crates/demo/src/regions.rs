@@ -74,7 +74,7 @@ pub(crate) struct MultiRegionCluster {
 impl MultiRegionCluster {
     /// Creates the cluster and starts its nodes.
     pub(crate) fn start() -> MultiRegionCluster {
-        let cluster = Cluster::init_as(NODES, 0, &["--regions", "eu,us,ap"]);
+        let cluster = Cluster::init_with_defaults(NODES, 0, &["--regions", "eu,us,ap"]);
         let network = network::between(&cluster, NODES, 1);
         let mut regions = MultiRegionCluster { cluster, network };
         regions.heal();

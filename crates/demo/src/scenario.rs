@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorate_client::Client;
 
 use crate::check;
-use crate::http;
+use crate::http::Endpoint;
 use crate::record::{Key, Value};
 use crate::regions::{MultiRegionCluster, Region};
 use crate::report::Report;
@@ -60,8 +60,8 @@ impl Scenario {
         for from in Region::ALL {
             workload::start(&self.shop, from, &self.clients[&from]);
             for to in from.other_regions() {
-                let address = self.address(to);
-                workload::start_lag_probe(&self.shop, from, to, &self.clients[&from], address);
+                let endpoint = self.endpoint(to);
+                workload::start_lag_probe(&self.shop, from, to, &self.clients[&from], endpoint);
             }
         }
         self.view.start_refreshing(&self.shop);
@@ -77,9 +77,9 @@ impl Scenario {
         self.clients[&region].clone()
     }
 
-    /// The HTTP address of the region's first node.
-    pub(crate) fn address(&self, region: Region) -> String {
-        self.regions.cluster.address(region.nodes()[0])
+    /// The HTTP API of the region's first node.
+    fn endpoint(&self, region: Region) -> Endpoint {
+        Endpoint::new(&self.regions.cluster, region.nodes()[0])
     }
 
     /// Waits so that the viewer can watch the current state. The wait is shorter in fast mode.
@@ -101,11 +101,11 @@ impl Scenario {
         region: Region,
         key: &Key,
     ) -> Result<Value, String> {
-        let node = region.nodes()[0];
-        let address = self.address(region);
+        let endpoint = self.endpoint(region);
+        let node = endpoint.node;
         let deadline = Instant::now() + APPEARS_MAX;
         loop {
-            if let Some(held) = http::read_local_value(node, &address, key).await {
+            if let Some(held) = endpoint.read_local_value(key).await {
                 return Ok(held);
             }
             if Instant::now() > deadline {

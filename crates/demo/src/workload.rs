@@ -10,7 +10,7 @@ use quorate_client::{Client, EnsureBucketRequest, Error, Kind, Quorum};
 use rand::RngExt;
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
-use crate::http;
+use crate::http::Endpoint;
 use crate::record::{DataType, Key, Value, WriteHistory, WriteOutcome};
 use crate::regions::Region;
 use crate::samples::Samples;
@@ -254,15 +254,14 @@ async fn run_operation(
 }
 
 /// Spawns a task that measures the replication lag from `from` to `to` once a second. Until a write
-/// arrives, its age counts as the lag. `address` is the HTTP address of the first node in `to`.
+/// arrives, its age counts as the lag. `endpoint` belongs to the first node in `to`.
 pub(crate) fn start_lag_probe(
     shop: &Arc<ShopWorkload>,
     from: Region,
     to: Region,
     client: &Client,
-    address: String,
+    endpoint: Endpoint,
 ) {
-    let node = to.nodes()[0];
     let shop = Arc::clone(shop);
     let client = client.clone();
     let key = Key::new(
@@ -283,8 +282,7 @@ pub(crate) fn start_lag_probe(
             }
             drop(open);
             let mut reported = Duration::ZERO;
-            while http::read_local_value(node, &address, &key).await != Some(heartbeat_value(beat))
-            {
+            while endpoint.read_local_value(&key).await != Some(heartbeat_value(beat)) {
                 if sent.elapsed() > reported + PROBE_INTERVAL {
                     reported = sent.elapsed();
                     shop.samples.record_lag((from, to), reported);

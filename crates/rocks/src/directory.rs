@@ -4,6 +4,7 @@
 //!   DIR/LOCK         locked (flock) by the process that uses the directory; contains its id
 //!   DIR/FORMAT       the format and feature level; exists only once the directory is complete
 //!   DIR/FORMAT.new   the same, temporarily, during creation or a feature level upgrade
+//!   DIR/CREATED      the version that created the directory; missing if that was before 0.4.0
 //!   DIR/START        belongs to the server; may exist before the directory is created
 //!   DIR/db/          the RocksDB database
 //! ```
@@ -27,6 +28,7 @@ use crate::transient::is_transient;
 const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_DRAFT: &str = "FORMAT.new";
+const CREATED_FILE: &str = "CREATED";
 const DATABASE: &str = "db";
 /// The name of the only file that the caller may put into a data directory before its first use.
 pub const START_FILE: &str = "START";
@@ -205,6 +207,10 @@ impl Directory {
             _ => {}
         }
         if directory.fresh {
+            // Only the existence of this file matters, and the next step syncs its directory entry.
+            let created = dir.join(CREATED_FILE);
+            std::fs::write(&created, concat!(env!("CARGO_PKG_VERSION"), "\n"))
+                .map_err(io_error("write", &created))?;
             directory.write_temporary_format(FeatureLevel::FIRST)?;
         }
         Ok(directory)
@@ -276,6 +282,13 @@ impl Directory {
     }
 }
 
+/// Whether `dir` is a data directory that a version before 0.4.0 has created. Changes nothing. An
+/// unreadable directory does not count, because opening it reports the better error.
+#[must_use]
+pub fn was_created_before_0_4(dir: &Path) -> bool {
+    dir.join(FORMAT_FILE).exists() && matches!(dir.join(CREATED_FILE).try_exists(), Ok(false))
+}
+
 /// Determines the directory's state without modifying it.
 fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError> {
     let entries = match std::fs::read_dir(dir) {
@@ -325,7 +338,13 @@ fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError>
     }
 
     // Allow `lost+found`, which exists if the directory is the root of a file system.
-    let mut known_names = vec![LOCK_FILE, FORMAT_DRAFT, START_FILE, "lost+found"];
+    let mut known_names = vec![
+        LOCK_FILE,
+        CREATED_FILE,
+        FORMAT_DRAFT,
+        START_FILE,
+        "lost+found",
+    ];
     if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT, supported.format)?.is_some() {
         // Allow a database directory too, because an interrupted creation may leave one after it
         // has synced FORMAT.new.
@@ -490,6 +509,17 @@ mod tests {
         let mode = dir.metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "only its owner may enter it");
         assert!(!claim(&dir).unwrap().is_fresh());
+    }
+
+    #[test]
+    fn opening_a_directory_of_an_earlier_version_does_not_make_it_new() {
+        let temp = tempfile::tempdir().unwrap();
+        assert!(!was_created_before_0_4(temp.path()));
+        initialize(temp.path());
+        assert!(!was_created_before_0_4(temp.path()));
+        std::fs::remove_file(temp.path().join(CREATED_FILE)).unwrap();
+        claim(temp.path()).unwrap();
+        assert!(was_created_before_0_4(temp.path()));
     }
 
     #[test]

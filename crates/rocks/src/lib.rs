@@ -74,7 +74,7 @@ use readers::ReaderPool;
 use reads::ReadMemoryTracker;
 
 pub use counters::{Counters, Distribution};
-pub use directory::{OpenError, START_FILE, SupportedVersions};
+pub use directory::{OpenError, START_FILE, SupportedVersions, was_created_before_0_4};
 pub use integrity::DataLoss;
 pub use options::{Durability, RocksOptions};
 pub use transient::is_transient;

@@ -16,6 +16,8 @@
 //! the same time. They use the same code as a real cluster for quorums, siblings, hints and
 //! repairs. Stop and restart nodes to see how your program reacts.
 //!
+//! As in `quorate dev`, a write creates its bucket. In production, you must create it first.
+//!
 //! Slow disks and delayed messages are not simulated. Nodes use the machine's clock, so requests
 //! would time out on a tokio runtime whose clock is paused.
 

@@ -111,6 +111,7 @@ spec:
             # The address of the pod. Several nodes share it as machine_http_listen.
             - name: QUORATE_HTTP_LISTEN
               value: "[::]:8080"
+            # Volumes from before 0.4.0 require this setting, and QUORATE_AUTO_CREATE_BUCKETS too.
             - name: QUORATE_HTTP_AUTHENTICATION
               value: token
             # Plain HTTP. The network policy below decides which pods can connect.

@@ -189,8 +189,10 @@ up() {
   alias quorate=$(printf %q "$quorate")
 
   quorate status
+  quorate bucket create greetings
   quorate put greetings hello 'good morning'
   quorate get greetings hello
+$(token_example)
 
 Add a machine: $(this_command --add "$add_argument")
 Stop all:      $(this_command --stop)
@@ -204,6 +206,26 @@ END
 client_addresses() {
     [[ ${config[$1]} != - && ${state[$1]} != removed ]] || return 0
     "$quorate" bootstrap addresses "$dir/${config[$1]}" 2>/dev/null || true
+}
+
+# Shows how to use the first token, without printing it. A cluster from before 0.4.0 has none.
+token_example() {
+    local file=$dir/client/token.header node addresses url
+    [ -e "$file" ] || return 0
+    printf '\nHTTP and Redis clients need a token. The first one is in %s\n' "$file"
+    for node in "${leads[@]}"; do
+        addresses=$(client_addresses "$node")
+        # An HTTPS URL needs the name in its certificate.
+        [[ ${state[$node]} = member && $addresses =~ ^HTTP\ ([^,]+) ]] || continue
+        url=http://${BASH_REMATCH[1]}/v1/buckets
+        if is_remote; then
+            printf "  ssh %q 'curl -sS -H @- %s' <%q\n" "$(login_of "$(host_of "$node")")" \
+                "$url" "$file"
+        else
+            printf '  curl -H @%q %s\n' "$file" "$url"
+        fi
+        return 0
+    done
 }
 
 # Prints the state, process and addresses of a node's machine.

@@ -92,6 +92,8 @@ class Machine(Endpoint):
         self.environment = ENVIRONMENT | {
             "LD_PRELOAD": str(cluster.fault_library),
             "FAULT_CONTROL": str(control_file),
+            "QUORATE_HTTP_AUTHENTICATION": "none",
+            "QUORATE_AUTO_CREATE_BUCKETS": "true",
         }
         self.configure(machine_redis_listen=f"127.0.0.1:{self.redis_port}")
 

@@ -20,6 +20,8 @@ use crate::runtime;
 /// The nodes communicate over QUIC, as in production, and serve HTTP on consecutive ports starting
 /// at `--http-port`. Other commands run by the same user discover this cluster automatically. Stop
 /// the cluster with SIGINT (Ctrl-C) or SIGTERM.
+///
+/// Unlike in production, clients need no token, and a write creates its bucket.
 #[derive(clap::Args)]
 pub(crate) struct DevArgs {
     /// Number of nodes

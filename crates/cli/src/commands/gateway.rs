@@ -19,6 +19,9 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 /// The gateway connects with a client.toml and forwards each request to a replica, so applications
 /// need no access to the cluster network. Any number of gateways can run behind a load balancer. On
 /// SIGTERM or SIGINT, the gateway drains in-flight requests and exits.
+///
+/// By default, clients need a token. To check tokens, the gateway's certificate needs the role
+/// `metrics`.
 #[derive(clap::Args)]
 pub(crate) struct GatewayArgs {
     #[command(flatten)]
@@ -53,8 +56,13 @@ impl GatewayArgs {
                 client = connect(&self.cluster) => gateway.connect(client?),
                 _ = &mut stop => return Ok(()),
             }
+            let mut is_checked = false;
             let signal = loop {
                 tokio::select! {
+                    checked = gateway.check_token_access(), if !is_checked => {
+                        checked.map_err(Failure::new)?;
+                        is_checked = true;
+                    }
                     _ = reload.recv() => gateway.reload(),
                     signal = &mut stop => break signal,
                 }

@@ -16,6 +16,9 @@ use crate::output::{self, Format};
 /// 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. A machine with several nodes also
 /// serves HTTP at the base port itself; machines that share a host count down from it. The CA
 /// private key stays in DIR/ca, and is needed only to enroll nodes and to renew certificates.
+///
+/// HTTP and Redis clients need a token. DIR/client/token.header has the first one, which is named
+/// `first` and has the roles `write` and `buckets`.
 #[derive(clap::Args)]
 pub(crate) struct InitArgs {
     /// Output directory; must not already contain a cluster
@@ -133,8 +136,22 @@ impl InitArgs {
             },
             report.client.display()
         ));
+        output::remark(&token_hint(&report));
         Ok(())
     }
+}
+
+/// Shows how to use the first token, without printing it.
+fn token_hint(report: &InitReport) -> String {
+    let address = match report.machine_http.values().next() {
+        Some(machine) => machine.to_string(),
+        None => report.nodes[0].http.clone(),
+    };
+    let header = output::shell_word(&format!("@{}", report.token_file.display()));
+    format!(
+        "\nHTTP and Redis clients need a token. To create a bucket with the first one:\ncurl -H \
+         {header} -X PUT http://{address}/v1/buckets/cart"
+    )
 }
 
 fn print_nodes(report: &InitReport) -> Result<(), Failure> {

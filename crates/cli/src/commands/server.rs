@@ -90,6 +90,7 @@ impl ServerArgs {
     pub(crate) fn run(self, format: Format, log: &str) -> Result<(), Failure> {
         let configs =
             NodeConfig::load_all(&self.config, environment(), self.keys.0).map_err(Failure::new)?;
+        NodeConfig::check_upgrade(&configs).map_err(Failure::new)?;
         if self.check_config {
             NodeConfig::check_machine(&configs).map_err(Failure::new)?;
             let checked = configs.iter().map(NodeConfig::check);

@@ -54,7 +54,7 @@ from ._requests import (
     has_increment,
     path,
 )
-from ._sending import Sender, resolve_urls
+from ._sending import Sender, resolve_cluster
 from ._session import Session
 from ._values import CrdtValue, Entry, IncrementResult, PutResult, UpdateResult
 from ._watch import AsyncWatch
@@ -191,7 +191,7 @@ class AsyncClient(BaseClient):
         **http: Any,
     ) -> None:
         """See `Client`."""
-        nodes = resolve_urls(urls)
+        nodes, token = resolve_cluster(urls, token)
         super().__init__(Sender(AsyncTransport(http, nodes), nodes, token, timeout))
 
     async def __aenter__(self) -> AsyncClient:

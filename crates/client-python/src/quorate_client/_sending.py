@@ -247,9 +247,17 @@ class Sender:
         return response
 
 
-def resolve_urls(urls: Sequence[str]) -> list[str]:
-    """Validates the node URLs, or discovers them from the environment if there are none."""
-    return [_validate_url(url) for url in urls or _cluster.urls()]
+def resolve_cluster(urls: Sequence[str], token: str | None) -> tuple[list[str], str | None]:
+    """Returns the validated node URLs and their token.
+
+    Without `urls`, both come from `client.toml`. Its token is never used for other URLs.
+    """
+    if not urls:
+        cluster = _cluster.find()
+        urls = cluster.urls
+        if token is None:
+            token = cluster.token()
+    return [_validate_url(url) for url in urls], token
 
 
 def _validate_url(url: str) -> str:

@@ -29,7 +29,7 @@ from ._lock import LEASE_DEFAULT_S, AsyncLock
 from ._pool import REQUESTS_MAX, Pool, http_options
 from ._queue import BlockingWakeup, RequestQueue
 from ._requests import BucketProperties, Timeout
-from ._sending import Sender, resolve_urls
+from ._sending import Sender, resolve_cluster
 from ._session import Session
 from ._values import Entry
 from ._watch import AsyncWatch
@@ -188,13 +188,14 @@ class Client:
         """Creates a client that uses a random one of `urls`, and fails over to the others.
 
         Without URLs, it uses the `client.toml` in `QUORATE_CONFIG`, or the current user's `quorate
-        dev` cluster.
+        dev` cluster. Only then does `token` default to the one in `client/token.header` beside that
+        file.
 
         `timeout` is the default request timeout including retries, in seconds or as a `timedelta`
         (default: 5 seconds). `token` is a bearer token. Other arguments go to `httpx`, such as
         `verify` with an `ssl.SSLContext` for a private CA.
         """
-        nodes = resolve_urls(urls)
+        nodes, token = resolve_cluster(urls, token)
         self._inner = BaseClient(Sender(BlockingTransport(http, nodes), nodes, token, timeout))
 
     def bucket(self, name: str) -> Bucket:

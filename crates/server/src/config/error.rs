@@ -80,6 +80,20 @@ pub enum ConfigError {
         /// The key's help text.
         meaning: &'static str,
     },
+    /// A node with data from an earlier version relies on defaults that have changed.
+    #[error(
+        "explicit settings required: {} is from a version before 0.4.0, which had other defaults; \
+         set {} at the top of {}, or in the environment",
+        .data_dir.display(), .settings.join(" and "), .config.display()
+    )]
+    ChangedDefaults {
+        /// The configuration file.
+        config: PathBuf,
+        /// The data directory.
+        data_dir: PathBuf,
+        /// Each missing key with its possible values.
+        settings: Vec<String>,
+    },
     /// The value of a key is invalid.
     #[error("{origin}: {key} = {value:?}: {reason}")]
     Value {

@@ -13,6 +13,7 @@
 //! `frontends.rs` or `backups.rs`.
 
 mod backups;
+mod changed_defaults;
 mod check;
 mod editor;
 mod error;
@@ -145,6 +146,16 @@ impl NodeConfig {
     /// Any [`ConfigError`]. No file is modified.
     pub fn check(&self) -> Result<ValidatedConfig, ConfigError> {
         check::check(self)
+    }
+
+    /// Checks that each node whose data is from before 0.4.0 sets the keys whose defaults have
+    /// changed since. Call it before any of the nodes starts.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError::ChangedDefaults`]. No file is modified.
+    pub fn check_upgrade(nodes: &[NodeConfig]) -> Result<(), ConfigError> {
+        nodes.iter().try_for_each(changed_defaults::check)
     }
 
     /// Returns the node with the lowest id, which the machine has had for the longest time. Nodes

@@ -7,6 +7,8 @@ use super::key::Scope;
 use super::sources::{Settings, from_file};
 use super::{ConfigError, KEYS};
 
+const AUTHENTICATION: &str = "http_authentication";
+
 /// Formats the settings with [`Scope::Shared`] as TOML lines.
 fn to_toml(settings: &Settings) -> String {
     let shared = KEYS.iter().filter(|key| key.scope == Scope::Shared);
@@ -23,16 +25,23 @@ fn to_toml(settings: &Settings) -> String {
 
 /// Reads the shared settings from node configuration files. If the files disagree, the first one
 /// that contains a key wins. The exception is token authentication, which the new node requires if
-/// any other node does.
+/// any other node does, even by default.
 pub(crate) fn read_shared_settings(files: &[PathBuf]) -> Result<String, ConfigError> {
     let mut shared = Settings::new();
+    let mut has_default_authentication = false;
     for file in files {
-        for (name, setting) in from_file(file)?.into_iter().flatten() {
-            let needs_token = name == "http_authentication" && setting.text == "token";
-            if needs_token || !shared.contains_key(name) {
-                shared.insert(name, setting);
+        for node in from_file(file)? {
+            has_default_authentication |= !node.contains_key(AUTHENTICATION);
+            for (name, setting) in node {
+                let needs_token = name == AUTHENTICATION && setting.text == "token";
+                if needs_token || !shared.contains_key(name) {
+                    shared.insert(name, setting);
+                }
             }
         }
+    }
+    if has_default_authentication {
+        shared.retain(|name, setting| *name != AUTHENTICATION || setting.text == "token");
     }
     Ok(to_toml(&shared))
 }

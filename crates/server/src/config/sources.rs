@@ -343,6 +343,11 @@ pub(super) struct MergedSettings<'a> {
 }
 
 impl MergedSettings<'_> {
+    /// Whether the file, the environment or a flag sets this key.
+    pub(super) fn is_explicit(&self, name: &str) -> bool {
+        self.settings.contains_key(name)
+    }
+
     /// Returns the configured value of a key, or its default.
     pub(super) fn setting(&self, name: &'static str) -> Result<Setting, ConfigError> {
         let key = KEYS

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_access::FirstToken;
 use quorate_backup::RetentionPolicy;
 
+use super::changed_defaults::ChangedDefault;
 use super::key::{Key, Scope, ValueKind};
 use super::parse::{
-    self, address, collector, host_name, network, path, public_address, text, web_origin,
+    self, address, collector, from_str, host_name, network, path, public_address, text, web_origin,
 };
 use super::sources::MergedSettings;
 use super::{
@@ -65,6 +67,8 @@ macro_rules! settings {
             pub machine: MachineAddresses,
             /// The settings for scheduled backups. `None` if they are disabled.
             pub backups: Option<BackupConfig>,
+            /// The settings whose default has changed, and that no source sets.
+            pub(super) changed_defaults: Vec<&'static ChangedDefault>,
             /// The upper bound for an automatically sized block cache.
             pub(crate) auto_cache_bytes_max: usize,
             /// For tests: overrides the intervals of anti-entropy, scrubbing and tombstone garbage
@@ -91,6 +95,7 @@ macro_rules! settings {
                     frontends: self.frontends()?,
                     machine: self.machine_addresses()?,
                     backups: self.backups()?,
+                    changed_defaults: self.changed_defaults(),
                     auto_cache_bytes_max: usize::MAX,
                     test_interval: None,
                     experiments: None,
@@ -156,9 +161,9 @@ settings! {
         "maximum value size; must match on all nodes";
     max_siblings: usize = size(1, 1024), Shared, default "64",
         "maximum number of siblings after a put; must match on all nodes";
-    auto_create_buckets: bool = flag, Shared, default "true",
-        "allow writes to buckets that were not created explicitly (false is recommended for \
-         production); must match on all nodes";
+    auto_create_buckets: bool = flag, Shared, default "false",
+        "create a missing bucket on its first write, which a concurrent explicit creation can \
+         hide; must match on all nodes";
     memory_bytes: Option<usize> = size_or_auto(MEMORY_BYTES_MIN), Shared, default "auto",
         "memory budget for sizing caches and queues; auto: machine or container memory divided \
          by the number of nodes on the machine";
@@ -167,9 +172,12 @@ settings! {
     requests_max: usize = size(1, 1 << 20), Shared, default "16384",
         "maximum number of concurrent requests per coordinator; an additional 25% is reserved \
          for low-volume clients";
-    http_authentication -> bool = requires_token, Shared, default "none",
-        "HTTP authentication mode: \"none\", or \"token\" to require a token from `quorate \
-         access create`";
+    http_authentication -> bool = requires_token, Shared, default "token",
+        "authentication of HTTP and Redis clients: \"token\", or \"none\" to give all roles to \
+         everyone who can connect";
+    first_token_hash: Option<FirstToken> = or_none(from_str), Shared, default "none",
+        "hash of the token that `quorate init` created; the node adds it to the cluster's \
+         credentials unless it was revoked";
     http_certificate -> Option<PathBuf> = or_none(path), Own, default "none",
         "path to the HTTPS certificate chain; if set, plain HTTP is disabled";
     http_key -> Option<PathBuf> = or_none(path), Own, default "none",

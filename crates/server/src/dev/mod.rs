@@ -1,5 +1,6 @@
 //! Runs a whole cluster in one process, for trying it out and for development. The nodes are the
-//! same as in production, and talk over real sockets.
+//! same as in production, and talk over real sockets. They require no token, and create buckets
+//! automatically.
 
 mod experiments;
 mod region_latency;
@@ -231,6 +232,8 @@ impl DevCluster {
             let mut overrides = BTreeMap::from([
                 ("http_listen".to_owned(), address(options.http_port)),
                 ("redis_listen".to_owned(), address(redis_port)),
+                ("http_authentication".to_owned(), "none".to_owned()),
+                ("auto_create_buckets".to_owned(), "true".to_owned()),
             ]);
             if let Some(port) = quic_ports.get(usize::from(index)) {
                 overrides.insert("quic_listen".into(), format!("127.0.0.1:{port}"));

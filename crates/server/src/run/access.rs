@@ -6,6 +6,8 @@
 //! fails, so clients can use a partitioned node even across restarts. After a restart, however, the
 //! node first tries to read the current credentials, because saved ones may have been revoked while
 //! it was down.
+//!
+//! The nodes of a new cluster also add its first token to the credentials.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -15,13 +17,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use bytes::Bytes;
-use quorate_access::{ACCESS_KEY, AccessTable, AuthError, Credential, has_all_roles};
+use quorate_access::{ACCESS_KEY, AccessTable, AuthError, Credential, FirstToken, has_all_roles};
 use quorate_protocol::{
     CLUSTER_BUCKET, Flow, Get, Header, KeyContent, KeyResponse, Options, Quorum, Rejection,
     Request, Response, Revocations,
 };
 use quorate_trust::replace_file;
 use tokio::sync::{Notify, watch};
+
+use super::first_token;
 
 /// How often a node reads the credentials. While the node can reach a quorum, a revocation takes
 /// effect within this time.
@@ -82,6 +86,9 @@ pub(crate) struct CredentialRefresher {
     /// If no quorum has responded by this time, the node falls back to the saved credentials and
     /// those of a single replica.
     alone_from: Instant,
+    /// The token to add if the credentials lack it, unless it is among `revocations`.
+    first_token: Option<FirstToken>,
+    revocations: watch::Receiver<Revocations>,
 }
 
 impl CredentialCache {
@@ -90,15 +97,18 @@ impl CredentialCache {
     pub(crate) fn new(saved: Option<AccessTable>) -> (CredentialRefresher, CredentialCache) {
         let (sender, receiver) = watch::channel(None);
         let read_now = Arc::new(Notify::new());
+        let (revocations, revocations_receiver) = watch::channel(Revocations::default());
         let reader = CredentialRefresher {
             known: sender,
             read_now: Arc::clone(&read_now),
             saved,
             alone_from: Instant::now() + ALONE_AFTER,
+            first_token: None,
+            revocations: revocations_receiver,
         };
         let access = CredentialCache {
             known: receiver,
-            revocations: watch::Sender::new(Revocations::default()),
+            revocations,
             is_node_removed: Arc::default(),
             read_now,
         };
@@ -272,6 +282,14 @@ fn now_s() -> u64 {
 }
 
 impl CredentialRefresher {
+    /// Makes the refresher add this token to the cluster's credentials if they lack it.
+    pub(crate) fn with_first_token(self, first_token: Option<FirstToken>) -> Self {
+        CredentialRefresher {
+            first_token,
+            ..self
+        }
+    }
+
     /// Refreshes the credentials from the cluster through `send_request`. Never returns.
     pub(crate) async fn run(mut self, send_request: impl AsyncFn(Header, Request) -> Response) {
         // The last quorum read result, and its decoded table if valid.
@@ -300,6 +318,13 @@ impl CredentialRefresher {
                     if last.as_ref() != Some(&versions) {
                         table = decode(&versions).map(Arc::new);
                         last = Some(versions);
+                    }
+                    // Do this before loading the cache, so that a ready node accepts the token.
+                    if let (Some(first), Some(table)) = (&self.first_token, &mut table)
+                        && first.is_missing(table, &self.revocations.borrow())
+                        && let Some(added) = first_token::store(first, &send_request).await
+                    {
+                        Arc::make_mut(table).merge(added);
                     }
                     match &table {
                         Some(table) => drop(self.known.send_replace(Some(CredentialSnapshot {
@@ -462,7 +487,7 @@ fn delete(file: &Path) {
 /// Reads the stored versions (siblings) of the access table. There are several after concurrent
 /// changes, and none before the first credential is created. If the read fails, its response is the
 /// error.
-async fn read(
+pub(crate) async fn read(
     send_request: &impl AsyncFn(Header, Request) -> Response,
     r: Option<Quorum>,
 ) -> Result<Vec<Bytes>, Response> {

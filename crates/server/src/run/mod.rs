@@ -6,8 +6,8 @@
 //! - `peers`, `frontends` with `backend`, and `host_sample` fill the queue.
 //! - `removal` decides on revocations and decommissioning, and `revocations` stores its state.
 //! - `machine` has what the nodes of one machine share.
-//! - `data_dir` opens the storage, `access` caches the credentials, and `backups` runs scheduled
-//!   backups.
+//! - `data_dir` opens the storage, `access` caches the credentials, `first_token` adds to them, and
+//!   `backups` runs scheduled backups.
 
 mod access;
 mod backend;
@@ -15,6 +15,7 @@ mod backups;
 mod data_dir;
 mod driver;
 mod event;
+mod first_token;
 mod frontends;
 mod host_sample;
 mod machine;

@@ -700,6 +700,7 @@ async fn serve(
     ));
     let own_node = backend.clone();
     let send_request = async move |header, request| own_node.submit(header, request, None).await;
+    let access_reader = access_reader.with_first_token(config.first_token_hash.clone());
     tasks.spawn(access_reader.run(send_request));
     let (close_frontends, frontend_shutdown) = watch::channel(false);
     let (inboxes, queues) = MachineQueues::new(config.machine, &traffic);

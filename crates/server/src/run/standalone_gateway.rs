@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_access::{AuthError, Credential};
 use quorate_client::Client;
@@ -15,7 +15,7 @@ use quorate_protocol::{Header, Principal, Rejection, Request, Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::access::{CredentialCache, CredentialRefresher};
+use super::access::{self, CredentialCache, CredentialRefresher};
 use super::backend::Readiness;
 use super::frontends::{self, Frontends, Listeners};
 use super::start_error::StartError;
@@ -29,6 +29,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The gateway reports itself as not ready if a readiness check takes longer than this. The limit
 /// leaves time to give up on a hung node and try another.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(2_500);
+
+/// How long the nodes may deny a starting gateway the credentials. They take up to two seconds to
+/// notice that its certificate has new roles.
+const DENIED_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A running gateway. It is not ready, and rejects requests, until [`connect`](Self::connect) is
 /// called.
@@ -131,6 +135,30 @@ impl StandaloneGateway {
             .spawn(self.access_reader.clone().run(send_request));
         let readiness = self.cluster.readiness.clone();
         self.tasks.spawn(check_cluster(client, readiness));
+    }
+
+    /// Waits until the gateway has read the credentials once, if it is connected and requires
+    /// tokens. This method is cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::CannotCheckTokens`] if its certificate may not read them.
+    pub async fn check_token_access(&self) -> Result<(), StartError> {
+        let Some(client) = self.cluster.client.get() else {
+            return Ok(());
+        };
+        let send_request = async |header, request| client.forward(header, request).await;
+        let mut denied_since = None;
+        while self.cluster.requires_token && !self.cluster.access.is_loaded() {
+            let read = access::read(&send_request, None).await;
+            if let Err(Response::Rejected(Rejection::PermissionDenied(_))) = read
+                && denied_since.get_or_insert_with(Instant::now).elapsed() >= DENIED_TIME_MAX
+            {
+                return Err(StartError::CannotCheckTokens);
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// The address for clients.

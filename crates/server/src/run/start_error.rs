@@ -46,6 +46,13 @@ pub enum StartError {
     /// The cluster has a feature level that this version does not support.
     #[error("{0}")]
     FeatureLevel(String),
+    /// A gateway requires tokens, but may not read the credentials.
+    #[error(
+        "cannot check tokens: the gateway's certificate lacks the role 'metrics'; reissue it with \
+         that role for http_authentication = \"token\" (the default), or set it to \"none\" to \
+         give the certificate's roles to anyone who can connect"
+    )]
+    CannotCheckTokens,
     /// The storage failed.
     #[error(transparent)]
     Storage(#[from] StorageError),

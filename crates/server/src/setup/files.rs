@@ -7,12 +7,14 @@
 //!   DIR/ca/ca.pem, ca.key  the CA; its key enrolls nodes and renews certificates, and stays here
 //!   DIR/ca/ca.conf         the cluster id and the certificate lifetime
 //!   DIR/ca/secret          the cluster's context secret; every node has a copy
+//!   DIR/ca/first-token.hash  the hash of the first token; every node's configuration has a copy
 //!   DIR/ca/nodes/          descriptions of all nodes, so that no id is assigned twice
 //!   DIR/node-1.toml        the first node's configuration, which refers to these files:
 //!   DIR/node-1/ca.pem, layout.json, node.json, node.key, node.pem, secret
 //!   DIR/node-1/data/       its data; `init` creates it with a founding marker
 //!   DIR/node-1/FOUNDED     written by the node once the cluster exists
 //!   DIR/client.toml, client/ca.pem, client.pem, client.key
+//!   DIR/client/token.header  the first token
 //! ```
 //!
 //! A node's host needs only the node's `.toml` file and directory. If machines have several nodes,
@@ -25,6 +27,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_access::FirstToken;
 use quorate_report::{group_in_order, is_loopback};
 use quorate_ring::{Layout, LayoutError, NodeSpec};
 use quorate_transport::{CaError, CertificateAuthority, Identity, PendingKey};
@@ -32,6 +35,8 @@ use quorate_trust::CertificatePaths;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
+
+use super::first_token::{self, TOKEN_FILE};
 
 /// The default certificate lifetime, which equals the CA's. Nothing renews certificates unless a
 /// node has the CA's key, and a long lifetime is better than a cluster whose nodes suddenly reject
@@ -41,12 +46,21 @@ pub(crate) const VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// The subdirectory of the CA directory that holds the description of every enrolled node.
 pub(crate) const NODE_REGISTRY_DIR: &str = "nodes";
 
-/// The shared settings of a new cluster's nodes.
-pub(crate) const FIRST_SETTINGS: &str = r#"# When a write is acknowledged:
+/// Returns the shared settings of a new cluster's nodes.
+pub(crate) fn first_settings(first_token: Option<&FirstToken>) -> String {
+    let mut settings = r#"# When a write is acknowledged:
 # "fsync": after syncing to disk.
 # "os": after writing to the page cache.
 durability = "fsync"
-"#;
+"#
+    .to_owned();
+    if let Some(hash) = first_token {
+        settings.push_str(&format!(
+            "\n# The hash of the token in {TOKEN_FILE}.\nfirst_token_hash = \"{hash}\"\n"
+        ));
+    }
+    settings
+}
 
 /// Why the files of a cluster, a node or a client could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -149,7 +163,7 @@ impl ClusterFiles {
             authority: CertificateAuthority::load(ca)?,
             layout: read_json(&dir.join("layout.json"))?,
             secret: fs::read_to_string(&secret).map_err(io_error("read", &secret))?,
-            settings: FIRST_SETTINGS.to_owned(),
+            settings: first_settings(first_token::load(ca)?.as_ref()),
         })
     }
 
@@ -263,7 +277,7 @@ fn render_node_toml(
         text.push_str(&format!(
             r#"
 # The machine's address for HTTP clients and monitoring, which all its nodes serve.
-# Loopback only. Remote access requires http_authentication, http_certificate and http_key.
+# Loopback only. Remote access requires http_certificate and http_key.
 machine_http_listen = "{address}"
 "#
         ));
@@ -279,7 +293,7 @@ machine_http_listen = "{address}"
 {heading}
 data_dir = "{name}/data"
 quic_listen = "{}"
-# Loopback only. Remote access requires http_authentication, http_certificate and http_key.
+# Loopback only. Remote access requires http_certificate and http_key.
 http_listen = "{}"
 layout = "{name}/layout.json"
 # Node description, used until the node joins a layout.
@@ -391,7 +405,8 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
         "# Client configuration. Use with `quorate get --config FILE ...` or \
          QUORATE_CONFIG=FILE.\n\nendpoints = [\n{lines}]\nca = \"client/ca.pem\"\ncertificate = \
          \"client/client.pem\"\nkey = \"client/client.key\"\n\n# HTTP API URLs for the Python \
-         client. List nodes from a single region.\n{urls}\n{region}"
+         client. List nodes from a single region.\n# It sends them the token in {TOKEN_FILE}, if \
+         that file exists.\n{urls}\n{region}"
     )
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_access::OPERATOR;
+use quorate_access::{FirstToken, OPERATOR};
 use quorate_node::max_feature_level;
 use quorate_report::group_in_order;
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
@@ -15,9 +15,10 @@ use rand::Rng;
 use serde::Serialize;
 
 use super::files::{
-    ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, create_staging_dir, io_error,
+    ClusterFiles, InitError, NodeFiles, VALIDITY, create_staging_dir, first_settings, io_error,
     move_into, register_node, write, write_client, write_json,
 };
+use super::first_token::{self, TOKEN_FILE};
 use super::machine_port::UsedPorts;
 use crate::feature_levels::feature_levels;
 use crate::host::start_marker::StartMarker;
@@ -69,6 +70,8 @@ pub struct InitReport {
     pub cluster: String,
     /// The configuration file for clients.
     pub client: PathBuf,
+    /// The file with the first token, as an HTTP header.
+    pub token_file: PathBuf,
     /// The number of partitions, which can never change.
     pub partitions: u16,
     /// How many nodes per region can share the partitions evenly.
@@ -120,6 +123,7 @@ fn create(
         .partitions
         .unwrap_or_else(|| LayoutSpec::partitions_for(&nodes));
     let valid = options.valid;
+    let (first_token, token) = FirstToken::generate(rand::random());
     let files = ClusterFiles {
         authority: authority.with_lifetime(valid),
         layout: Layout::first(
@@ -130,7 +134,7 @@ fn create(
             },
         )?,
         secret: new_secret(&mut rng),
-        settings: FIRST_SETTINGS.to_owned(),
+        settings: first_settings(Some(&first_token)),
     };
     // Nodes on the same machine share one configuration file.
     let mut configs: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
@@ -162,6 +166,7 @@ fn create(
         }
     }
     write_client(staged, &files.authority, OPERATOR, 0, valid, &files.layout)?;
+    first_token::save(staged, &first_token, &token)?;
     write_json(&staged.join("layout.json"), &files.layout)?;
     fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
     move_into(staged, &dir)?;
@@ -169,6 +174,7 @@ fn create(
     Ok(InitReport {
         cluster: cluster.to_string(),
         client: dir.join("client.toml"),
+        token_file: dir.join(TOKEN_FILE),
         partitions,
         max_nodes_per_region: LayoutSpec::max_nodes_per_region(partitions),
         nodes: nodes
@@ -245,7 +251,7 @@ fn plan_nodes(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
 }
 
 /// The QUIC and HTTP addresses of a node that others reach at this host. The HTTP address is always
-/// a loopback address, because HTTP is neither encrypted nor authenticated.
+/// a loopback address, because HTTP is not encrypted.
 pub(crate) fn addresses(host: &str, port: u16) -> Result<(String, String), InitError> {
     let ip: Option<IpAddr> = host.parse().ok();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');

@@ -3,6 +3,7 @@
 pub(crate) mod container;
 pub(crate) mod enroll;
 pub(crate) mod files;
+pub(crate) mod first_token;
 pub(crate) mod founding;
 pub(crate) mod grow;
 pub(crate) mod init;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientConfig};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::{InitReport, NodeConfig, RunningNode, init_with_nodes};
-use quorate_tests::free_address;
+use quorate_tests::{OPEN_SETTINGS, free_address, remove_first_token};
 use tempfile::TempDir;
 
 /// The time limit for any condition of a healthy cluster, on a busy machine.
@@ -69,11 +69,17 @@ pub(crate) fn made(count: usize) -> (TempDir, InitReport) {
 fn made_as(plans: &[NodeSpec]) -> (TempDir, InitReport) {
     let dir = tempfile::tempdir().unwrap();
     let report = init_with_nodes(&dir.path().join("cluster"), plans.to_vec()).unwrap();
+    remove_first_token(&dir.path().join("cluster"));
     (dir, report)
 }
 
+/// The environment of a node that requires no token, and creates buckets automatically.
+pub(crate) fn open_environment() -> [(String, String); 2] {
+    OPEN_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned()))
+}
+
 pub(crate) fn load(file: &Path) -> NodeConfig {
-    NodeConfig::load(file, [], BTreeMap::new()).unwrap()
+    NodeConfig::load(file, open_environment(), BTreeMap::new()).unwrap()
 }
 
 pub(crate) struct Cluster {

@@ -259,16 +259,16 @@ fn http_for_other_machines_needs_protection() {
     for missing in [
         &[][..],
         &[("http_authentication", "token")],
-        &[certificate, ("http_key", "c.key")],
+        &[
+            certificate,
+            ("http_key", "c.key"),
+            ("http_authentication", "none"),
+        ],
     ] {
         says(&with(missing).unwrap_err().to_string(), &advice);
     }
     assert!(with(&[("http_insecure", "true")]).is_ok());
-    let protected = [
-        ("http_authentication", "token"),
-        certificate,
-        ("http_key", "c.key"),
-    ];
+    let protected = [certificate, ("http_key", "c.key")];
     assert!(with(&protected).is_ok());
     let unfinished = with(&[certificate]).unwrap_err().to_string();
     says(&unfinished, &["http_certificate", "http_key"]);

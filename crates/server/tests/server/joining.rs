@@ -210,6 +210,13 @@ fn a_new_node_is_not_more_open_than_the_others() {
         0,
         "http_authentication = \"none\"\nhttp_insecure = true\nhttp_hosts = [\"a.lan\", \"b\"]",
     );
+    let load = |file: &Path| NodeConfig::load(file, [], BTreeMap::new()).unwrap();
+    let enrolled = enroll(&cluster, &EnrollOptions::default()).unwrap();
+    assert!(
+        load(&enrolled.config).frontends.access.requires_token,
+        "one node needs tokens by default"
+    );
+
     add(1, "http_authentication = \"token\"\nmax_siblings = 8");
     let enrolled = enroll(&cluster, &EnrollOptions::default()).unwrap();
     let config = load(&enrolled.config);
@@ -222,7 +229,7 @@ fn a_new_node_is_not_more_open_than_the_others() {
     let text = std::fs::read_to_string(&enrolled.config).unwrap();
     assert!(!text.contains("http_insecure"), "{text}");
 
-    for node in ["node-1", "node-2", "node-3"] {
+    for node in ["node-1", "node-2", "node-3", "node-4"] {
         std::fs::remove_file(cluster.join(format!("{node}.toml"))).unwrap();
     }
     let rejected = enroll(&cluster, &EnrollOptions::default()).unwrap_err();

@@ -49,13 +49,13 @@ fn unsafe_or_ambiguous_addresses_are_rejected() {
     assert!(in_use.contains("http_listen of node-2"), "{in_use}");
 
     let shared = [("machine_http_listen", "127.0.0.1:6000")];
-    let token = "http_authentication = \"token\"";
-    edit(&file, "[nodes.node-2]", &format!("[nodes.node-2]\n{token}"));
+    let open = "http_authentication = \"none\"";
+    edit(&file, "[nodes.node-2]", &format!("[nodes.node-2]\n{open}"));
     let differs = error(&shared);
     assert!(differs.contains("share a machine address"), "{differs}");
     load(&file, &[("machine_http_listen", "none")]).unwrap();
 
-    edit(&file, token, "machine_redis_listen = \"127.0.0.1:6001\"");
+    edit(&file, open, "machine_redis_listen = \"127.0.0.1:6001\"");
     let misplaced = error(&shared);
     assert!(misplaced.contains("above the [nodes.NAME]"), "{misplaced}");
 }
@@ -79,6 +79,7 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
     let flags = [
         ("machine_http_listen", "127.0.0.1:0"),
         ("machine_admin_listen", &quorate_tests::free_address()),
+        ("http_authentication", "none"),
     ];
     let nodes = NodeGroup::start(load(&file, &flags).unwrap()).unwrap();
     let own = nodes.iter().next().unwrap().http_addr();

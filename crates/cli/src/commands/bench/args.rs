@@ -108,7 +108,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, help_heading = "Data")]
     pub(super) overwrite: bool,
 
-    /// Bucket name
+    /// Bucket name; create it first with `quorate bucket create`
     #[arg(
         long,
         value_name = "BUCKET",

@@ -47,6 +47,7 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let files = dir.path().join("cluster");
         init_with_nodes(&files, nodes.collect()).unwrap();
+        quorate_tests::remove_first_token(&files);
         let start = |machine| {
             let flags = [
                 ("machine_http_listen", "127.0.0.1:0"),
@@ -55,7 +56,8 @@ impl Cluster {
             ];
             let flags = BTreeMap::from(flags.map(|(k, v)| (k.to_owned(), v.to_owned())));
             let file = files.join(format!("machine-{machine}.toml"));
-            NodeGroup::start(NodeConfig::load_all(&file, [], flags).unwrap()).unwrap()
+            let open = quorate_tests::OPEN_SETTINGS.map(|(k, v)| (k.to_owned(), v.to_owned()));
+            NodeGroup::start(NodeConfig::load_all(&file, open, flags).unwrap()).unwrap()
         };
         let cluster = Cluster {
             machines: (1..=3).map(start).collect(),
