@@ -185,7 +185,15 @@ fn directories_are_imported_once_and_verified() {
         cluster.cli(&arguments).expect(code).json()
     };
 
-    let import = ["import", "--dir", tree, "--dir", &named, "files"];
+    let import = [
+        "import",
+        "--overwrite",
+        "--dir",
+        tree,
+        "--dir",
+        &named,
+        "files",
+    ];
     let first = json(&import, 0);
     assert_eq!(
         (&first["stored"], &first["unchanged"]),
@@ -233,7 +241,7 @@ fn directories_are_imported_once_and_verified() {
     assert_eq!(json(&verify, 0)["intact"], 5);
 
     let _ = cluster
-        .cli(&["import", "--dir", "/nonexistent", "files"])
+        .cli(&["import", "--overwrite", "--dir", "/nonexistent", "files"])
         .expect(1);
     let _ = cluster.cli(&["import", "--dir", tree]).expect(2);
 }

@@ -114,9 +114,17 @@ fn crdt_buckets_are_exported_and_imported() {
         std::fs::write(&path, &exported).expect("a file");
         let path = path.to_str().expect("a path in UTF-8");
         let import = || {
-            cli(&["import", path, "--bucket", &copy, "-o", "json"])
-                .expect(0)
-                .json()
+            cli(&[
+                "import",
+                "--overwrite",
+                path,
+                "--bucket",
+                &copy,
+                "-o",
+                "json",
+            ])
+            .expect(0)
+            .json()
         };
         // The first line has the properties of the bucket.
         let keys = exported.lines().count() - 1;
@@ -124,9 +132,19 @@ fn crdt_buckets_are_exported_and_imported() {
         let copied = cli(&["export", &copy]).expect(0).text().to_owned();
         assert_eq!(copied.replace("-copy", ""), exported);
         assert_eq!(import()["unchanged"], keys);
-        let _ = cli(&["import", path, "--bucket", "values"]).expect(1);
-        let _ = cli(&["import", path, "--bucket", &copy, "--w", "all"]).expect(0);
-        let rejected = cli(&["import", path, "--bucket", &copy, "--w", "1"]).expect(1);
+        let _ = cli(&["import", "--overwrite", path, "--bucket", "values"]).expect(1);
+        let _ = cli(&[
+            "import",
+            "--overwrite",
+            path,
+            "--bucket",
+            &copy,
+            "--w",
+            "all",
+        ])
+        .expect(0);
+        let rejected =
+            cli(&["import", "--overwrite", path, "--bucket", &copy, "--w", "1"]).expect(1);
         assert!(rejected.stderr.contains("--w quorum"), "{rejected:?}");
     }
 }

@@ -54,7 +54,15 @@ fn lists_sorted_sets_and_floats_are_displayed_and_preserved() {
     let backups = path("backups");
     cluster.ok(&["export", "redis-0", "--file", &lines]);
     cluster.ok(&["import", &lines, "--bucket", "redis-1"]);
-    let again = cluster.ok(&["import", &lines, "--bucket", "redis-1", "-o", "json"]);
+    let again = cluster.ok(&[
+        "import",
+        "--overwrite",
+        &lines,
+        "--bucket",
+        "redis-1",
+        "-o",
+        "json",
+    ]);
     assert_eq!(again.json()["unchanged"], 4);
     std::fs::create_dir(&backups).unwrap();
     cluster.ok(&["backup", "create", "--to", &backups]);
@@ -119,6 +127,6 @@ fn values_of_the_largest_size_are_imported_and_restored() {
     let value = json!({"string": "x".repeat(10_001)});
     let line = json!({"bucket": "redis-0", "key": "k", "type": "redis", "value": value});
     std::fs::write(&lines, line.to_string()).unwrap();
-    let rejected = cluster.cli(&["import", &lines]).expect(1);
+    let rejected = cluster.cli(&["import", "--overwrite", &lines]).expect(1);
     assert!(rejected.stderr.contains("10001 bytes"), "{rejected:?}");
 }

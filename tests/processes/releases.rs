@@ -132,7 +132,13 @@ impl<'a> Sample<'a> {
     fn assert_has_export(&self, cluster: &Cluster, what: &str) {
         let export = fs::read(self.folder.join("export.ndjson")).expect("an export");
         let expected = canonical(&export);
-        let found = unexpired(exported(cluster, &expected));
+        let mut found = unexpired(exported(cluster, &expected));
+        // A restore creates each bucket explicitly, which adds its properties to an export.
+        let is_properties = |line: &Json| line.get("properties").is_some();
+        found.retain(|line| {
+            let was_exported = |old: &Json| is_properties(old) && old["bucket"] == line["bucket"];
+            !is_properties(line) || expected.iter().any(was_exported)
+        });
         let expected = unexpired(expected);
         assert_eq!(found.len(), expected.len(), "{what}: {found:#?}");
         for (now, then) in found.iter().zip(&expected) {
@@ -349,7 +355,9 @@ impl<'a> Sample<'a> {
         self.assert_tokens(&new, 1);
 
         let export = self.folder.join("export.ndjson").display().to_string();
-        let import = new.ok(&["import", "-o", "json", &export]).json();
+        let import = new
+            .ok(&["import", "--overwrite", "-o", "json", &export])
+            .json();
         assert_eq!(
             import["stored"], 0,
             "the export has the same values as the backup: {import}"

@@ -134,8 +134,13 @@ fn a_region_joins_and_retires_and_backups_from_before_and_after_are_restored() {
     assert_says(&run(&cluster, 1, &import), "create american --regions");
     assert_has(&cluster, 1, "both", "before");
     assert_eq!(regions_of(&cluster, "both"), r#"["eu","us"]"#);
-    let rejected = run(&cluster, 1, &format!("{import} --bucket other"));
-    assert_says(&rejected, "line 1, bucket 'other'");
+    run(&cluster, 0, "put implicit k v");
+    let rejected = run(
+        &cluster,
+        1,
+        &format!("{import} --overwrite --bucket implicit"),
+    );
+    assert_says(&rejected, "line 1, bucket 'implicit'");
 
     run(
         &cluster,

@@ -62,7 +62,9 @@ fn an_export_can_be_imported_unchanged() {
         (&first["stored"], &first["unchanged"]),
         (&5.into(), &0.into())
     );
-    let again = import(&cluster, &[text(&lines)]).expect(0).json();
+    let again = import(&cluster, &["--overwrite", text(&lines)])
+        .expect(0)
+        .json();
     assert_eq!(
         (&again["stored"], &again["unchanged"]),
         (&0.into(), &5.into())
@@ -106,7 +108,9 @@ fn an_export_can_be_imported_unchanged() {
 
     // An import replaces all other values of a key.
     cluster.ok(&["put", "b", "empty", "more"]);
-    let repeated = import(&cluster, &[text(&lines)]).expect(0).json();
+    let repeated = import(&cluster, &["--overwrite", text(&lines)])
+        .expect(0)
+        .json();
     assert_eq!(
         (&repeated["stored"], &repeated["unchanged"]),
         (&1.into(), &4.into())
@@ -126,7 +130,14 @@ fn a_skipped_line_removes_nothing() {
         r#"{{"bucket":"b","key":"k","siblings":[{{"value":"new"}},{{"value":"{large}"}}]}}"#
     );
     let lines = file(&cluster, "lines", &line);
-    let arguments = ["import", "--skip-invalid", text(&lines), "-o", "json"];
+    let arguments = [
+        "import",
+        "--overwrite",
+        "--skip-invalid",
+        text(&lines),
+        "-o",
+        "json",
+    ];
     let done = cluster.ok(&arguments).json();
     assert_eq!((&done["stored"], &done["invalid"]), (&0.into(), &1.into()));
     let exported = cluster.ok(&["export", "b"]);
@@ -156,7 +167,11 @@ fn an_import_restores_siblings_beyond_the_limit() {
     }
     let file = file(&cluster, "old", std::str::from_utf8(&old).expect("text"));
     let stored = |arguments: &[&str]| {
-        let all = [&["import", "-o", "json", text(&file)], arguments].concat();
+        let all = [
+            &["import", "--overwrite", "-o", "json", text(&file)],
+            arguments,
+        ]
+        .concat();
         cluster.ok(&all).json()["stored"].clone()
     };
     assert_eq!(stored(&[]), 1);
@@ -258,7 +273,7 @@ fn an_interrupted_import_is_run_again() {
     let cluster = Cluster::start(3);
     let lines = cluster.dir().join("lines");
     let import = |more: &[&str]| {
-        let arguments = [&["import", "-o", "json"], more].concat();
+        let arguments = [&["import", "--overwrite", "-o", "json"], more].concat();
         cluster.ok(&arguments)
     };
     let counts = |done: &CommandOutput| {
@@ -272,6 +287,7 @@ fn an_interrupted_import_is_run_again() {
     let ended = cluster.cli(&["import", text(&lines)]).expect(1);
     let why = "line 1001: unknown field `kye`";
     assert!(ended.stderr.contains(why), "{ended:?}");
+    assert!(ended.stderr.contains("rerun with --overwrite"), "{ended:?}");
     let skipped = import(&["--skip-invalid", text(&lines)]);
     assert_eq!(counts(&skipped), [10, 1_000, 1], "{skipped:?}");
     assert!(skipped.stderr.contains("skipped line 1001"), "{skipped:?}");
@@ -282,7 +298,9 @@ fn an_interrupted_import_is_run_again() {
         "v".repeat(9 << 20)
     );
     fs::write(&lines, many("b", 1_000) + &large + &many("d", 500)).expect("a file");
-    let ended = cluster.cli(&["import", text(&lines)]).expect(1);
+    let ended = cluster
+        .cli(&["import", "--overwrite", text(&lines)])
+        .expect(1);
     assert!(ended.stderr.contains("line 1001, key 'z'"), "{ended:?}");
     fs::write(&lines, many("b", 1_000) + &many("d", 500)).expect("a file");
     let again = import(&[text(&lines)]);
@@ -320,7 +338,7 @@ fn an_import_recreates_the_bucket_with_its_properties() {
     assert_eq!(cluster.ok(&["set", "get", "tags", "k"]).text(), "a\n");
     // The bucket exists now, and keeps its properties.
     cluster.ok(&["bucket", "update", "tags", "--r", "1"]);
-    let again = cluster.ok(&["import", text(&out)]);
+    let again = cluster.ok(&["import", "--overwrite", text(&out)]);
     assert!(again.stderr.contains("different properties"), "{again:?}");
 
     let typo = cluster.dir().join("typo");
@@ -441,7 +459,7 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
     let drop = ["bucket", "drop", "b", "--confirm", "b"];
     cluster.ok(&drop);
     let import = || {
-        let arguments = ["import", text(&out), "-o", "json"];
+        let arguments = ["import", "--overwrite", text(&out), "-o", "json"];
         cluster.ok(&arguments).json()["stored"].clone()
     };
     assert_eq!(import(), 2);
@@ -473,7 +491,7 @@ fn two_imports_at_the_same_time_store_everything_once() {
     let file = file(&cluster, "lines", &(lines.clone() + &plain));
     let import_twice = || {
         let import = || {
-            let mut import = cluster.command(&["import", text(&file)]);
+            let mut import = cluster.command(&["import", "--overwrite", text(&file)]);
             import.stdout(Stdio::null()).spawn().expect("it starts")
         };
         for mut import in [import(), import()] {

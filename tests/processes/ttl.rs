@@ -60,7 +60,9 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     assert_eq!(deleted.expect("a response").status(), 204);
     let ended = r#"{"bucket":"b","key":"ended","value":"v","expires":"2001-01-01T00:00:00Z"}"#;
     std::fs::write(out, format!("{exported}{ended}\n")).expect("a file");
-    let output = cluster.ok(&["import", out, "-o", "json"]).json();
+    let output = cluster
+        .ok(&["import", "--overwrite", out, "-o", "json"])
+        .json();
     assert_eq!(
         (&output["stored"], &output["expired"]),
         (&1.into(), &1.into())

@@ -8,6 +8,7 @@ use quorate_client::{Client, Error, RejectionKind};
 use quorate_protocol::{Options, VALUE_BYTES_MAX};
 use serde_json::json;
 
+use crate::commands::import_guard::OverwriteGuard;
 use crate::commands::import_lines::{self, LineImportArgs};
 use crate::commands::import_redis::RedisImportArgs;
 use crate::content_type;
@@ -29,8 +30,8 @@ use crate::tree::{SkipReason, SourceDirectory};
 /// existing bucket keeps its properties and keyspace: to move data to another keyspace, create a
 /// bucket in that keyspace and select it with --bucket. Expired values are skipped and counted.
 ///
-/// Each key is read first and overwritten only if it differs, so an interrupted import is safe to
-/// rerun.
+/// A bucket that already has keys requires --overwrite. Each key is then read first, and replaced
+/// only if it differs. To resume an interrupted import, rerun it with --overwrite.
 ///
 /// With --dir, each file in the directory becomes a key of BUCKET. The key is the path relative to
 /// the directory, with '/' as the separator. Symbolic links, non-UTF-8 names, and files that exceed
@@ -98,7 +99,14 @@ impl ImportArgs {
             let bytes_max = usize::try_from(self.value_bytes_max).unwrap_or(usize::MAX);
             let redis = self.redis;
             let timeout = self.timeout.timeout;
-            return redis.run(bytes_max, options, timeout, &self.cluster, format);
+            return redis.run(
+                self.lines.overwrite,
+                bytes_max,
+                options,
+                timeout,
+                &self.cluster,
+                format,
+            );
         }
         // Reject URLs early: the "file not found" error would print any password in them.
         if self.from.as_ref().is_some_and(|from| from.contains("://")) {
@@ -124,6 +132,8 @@ impl ImportArgs {
         let mut counts = ImportStats::default();
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
+            let mut guard = OverwriteGuard::new(self.lines.overwrite);
+            guard.check(&client, &bucket).await.map_err(Failure::new)?;
             let work =
                 |item| store_file(client.clone(), bucket.clone(), item, options, self.timeout);
             let done = |problems: &mut ErrorReport, outcome| match outcome {

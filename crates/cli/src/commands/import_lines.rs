@@ -16,6 +16,7 @@ use quorate_client::{Client, Error};
 use quorate_protocol::{Options, Quorum, Rejection};
 use serde_json::json;
 
+use crate::commands::import_guard::OverwriteGuard;
 use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::lines::{self, Line, ReadError};
@@ -36,7 +37,7 @@ const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 /// How many skipped lines are reported individually.
 const REPORTED_MAX: u64 = 20;
 
-/// Options for importing JSON Lines.
+/// Options for importing JSON Lines. `--overwrite` also applies to the other sources.
 #[derive(clap::Args)]
 pub(crate) struct LineImportArgs {
     /// Target bucket; overrides the bucket in each line
@@ -46,6 +47,10 @@ pub(crate) struct LineImportArgs {
     /// Skip and report lines that cannot be stored, instead of stopping at the first one
     #[arg(long)]
     skip_invalid: bool,
+
+    /// Allow non-empty buckets, and replace the keys that differ
+    #[arg(long)]
+    pub(crate) overwrite: bool,
 }
 
 /// The totals reported in the import summary.
@@ -108,8 +113,11 @@ pub(crate) fn run(
         Ok(ended)
     })?;
     if let Err(reason) = ended {
+        if counts.stored + counts.unchanged == 0 {
+            return Err(Failure::new(reason));
+        }
         return Err(Failure::new(format!(
-            "{reason}\nAll preceding lines were imported; rerun the import to store the rest."
+            "{reason}\nAll preceding lines were imported; rerun with --overwrite to store the rest."
         )));
     }
     let seconds = started.elapsed().as_secs_f64();
@@ -171,6 +179,7 @@ async fn store_all(
     progress: &mut RunProgress,
     counts: &mut ImportStats,
 ) -> Result<(), String> {
+    let mut guard = OverwriteGuard::new(lines.overwrite);
     let mut waiting = Vec::<Line>::new().into_iter();
     let mut storing = FuturesOrdered::new();
     // The keys with a write in flight. Two lines for the same key must not be stored concurrently,
@@ -203,6 +212,17 @@ async fn store_all(
                     Err(reason) => input_error = Some(format!("line {}: {reason}", line.number)),
                 }
                 continue;
+            }
+            if let Some((line, entry)) = &next
+                && !guard.allows(&entry.bucket)
+            {
+                // Finish the lines in flight first, because they are not polled during the check.
+                if !storing.is_empty() {
+                    break;
+                }
+                if let Err(reason) = guard.check(client, &entry.bucket).await {
+                    return Err(format!("line {}: {reason}", line.number));
+                }
             }
             let startable = next.take_if(|(line, entry)| {
                 let bucket_and_key = (entry.bucket.clone(), entry.key.clone());

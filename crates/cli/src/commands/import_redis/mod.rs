@@ -53,12 +53,13 @@ pub(crate) struct RedisImportArgs {
     #[arg(long, requires = "url", conflicts_with_all = FOR_FILES, conflicts_with = "overwrite")]
     check: bool,
 
-    /// Allow non-empty buckets and overwrite keys that differ
-    #[arg(long, requires = "url", conflicts_with_all = FOR_FILES)]
-    overwrite: bool,
-
     /// Delete keys missing from the source (in all 16 databases, unless the URL selects one)
-    #[arg(long, requires = "overwrite", conflicts_with_all = FOR_FILES, conflicts_with = "check")]
+    #[arg(
+        long,
+        requires_all = ["url", "overwrite"],
+        conflicts_with_all = FOR_FILES,
+        conflicts_with = "check"
+    )]
     delete: bool,
 
     #[command(flatten)]
@@ -93,6 +94,7 @@ fn bucket_name(database: u32) -> String {
 impl RedisImportArgs {
     pub(crate) fn run(
         self,
+        may_overwrite: bool,
         value_bytes_max: usize,
         options: Options,
         timeout: Option<Duration>,
@@ -116,7 +118,7 @@ impl RedisImportArgs {
             let mut target = None;
             if !self.check {
                 let client = cluster.connect().await?;
-                self.prepare_buckets(&client, &databases).await?;
+                Self::prepare_buckets(&client, &databases, may_overwrite).await?;
                 target = Some(ImportTarget {
                     client,
                     options,
@@ -152,9 +154,9 @@ impl RedisImportArgs {
 
     /// Validates the target buckets of all databases before creating any that are missing.
     async fn prepare_buckets(
-        &self,
         client: &Client,
         databases: &BTreeMap<u32, SourceDatabaseStats>,
+        may_overwrite: bool,
     ) -> Result<(), Failure> {
         let kind = BucketKind::Redis.name();
         let mut missing = Vec::new();
@@ -168,7 +170,7 @@ impl RedisImportArgs {
             let has_keys = has_keys(client, &name).await.map_err(to_failure)?;
             let reason = if description.kind != kind && (description.created || has_keys) {
                 "not a Redis bucket; drop the bucket first"
-            } else if has_keys && !self.overwrite {
+            } else if has_keys && !may_overwrite {
                 "bucket is not empty; use --overwrite to replace keys that differ"
             } else {
                 let is_missing = description.kind != kind || !description.accepts_writes;
