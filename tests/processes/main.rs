@@ -21,6 +21,7 @@ mod certificate_files;
 mod certificates;
 mod checklist;
 mod client_limits;
+mod closed_buckets;
 mod command_guidance;
 mod commands;
 mod common;

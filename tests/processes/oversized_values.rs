@@ -55,15 +55,7 @@ fn oversized_restores_require_the_role_and_can_be_resumed() {
     fs::create_dir(&backups).unwrap();
     old.ok(&["backup", "create", "--to", &backups]);
     let key = path(&old, "cluster/backup.key");
-    let restore = [
-        "backup",
-        "restore",
-        "--from",
-        &backups,
-        "--key",
-        &key,
-        "--continue",
-    ];
+    let restore = ["backup", "restore", "--from", &backups, "--key", &key];
 
     let mut new = start("10000");
     new.ok(&[
@@ -96,23 +88,14 @@ fn oversized_restores_require_the_role_and_can_be_resumed() {
         "{partial:?}"
     );
     assert_eq!(
-        exported(&new, "plain")["siblings"]
-            .as_array()
-            .unwrap()
-            .len(),
-        2
-    );
-    assert_eq!(
-        exported(&new, "hash")["value"]["hash"]
-            .as_object()
-            .unwrap()
-            .len(),
-        2
+        partial.stderr.matches("stays closed").count(),
+        2,
+        "{partial:?}"
     );
 
     new.stop_node(1, BOUND);
     new.start_all();
-    new.ok(&restore);
+    new.ok(&[&restore[..], &["--continue"]].concat());
     for (bucket, _) in BUCKETS {
         assert!(
             exported(&new, bucket) == exported(&old, bucket),

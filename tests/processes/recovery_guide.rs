@@ -260,8 +260,9 @@ fn an_interrupted_restore_reports_changed_settings_and_how_to_resume() {
     let log = process.log();
     let hint = log
         .lines()
-        .find_map(|line| line.strip_prefix("to resume, rerun with: "))
-        .expect("a hint");
+        .find_map(|line| line.split_once("to resume, rerun with: "))
+        .expect("a hint")
+        .1;
     assert_says(hint, "--bucket 'carts' --as 'copy' --continue");
     let resumed = run(
         &cluster,

@@ -90,7 +90,12 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
         }
     });
     let mut required: Vec<_> = per_bucket.collect();
-    if matches!(request, Request::Write(write) if write.options.allow_oversized) {
+    let options = match request {
+        Request::List(list) => Some(&list.options),
+        _ => request.options(),
+    };
+    let is_restore = options.is_some_and(|options| options.closed_generation.is_some());
+    if is_restore || matches!(request, Request::Write(write) if write.options.allow_oversized) {
         required.extend(request.buckets().map(|bucket| RequiredPermission {
             roles: &[Role::Buckets],
             scope: Scope::Bucket(bucket),

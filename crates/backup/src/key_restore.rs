@@ -1,71 +1,35 @@
-//! Restores one key while clients may write to it.
+//! Restores one key, into a closed bucket or, if the key is absent, into a live one.
 //!
-//! *Invariant:* a restore never replaces a value that a majority of the key's replicas had before.
-//! Each write either only adds siblings, or has a condition that a majority of primaries checks.
-//!
-//! A key is first written within the ordinary limits, which requires only the role `write`. If it
-//! exceeds them, it is retried with `allow_oversized`, and split into parts as needed.
+//! A key is first written within the ordinary limits. If it exceeds them, it is retried with
+//! `allow_oversized`. In a closed bucket, it is also split into parts as needed.
 
-use quorate_client::{Bucket, Client, Error as ClientError, RejectionKind, internal};
-use quorate_crdt::redis::RedisValue;
+use quorate_client::{Bucket, Client, Context, Error as ClientError, RejectionKind, internal};
 use quorate_crdt::{KeyCommand, Operation, Value};
 use quorate_protocol::{Options, Quorum, Rejection};
 
 use crate::clock::Clock;
 use crate::error::Error;
-use crate::parts::{
-    PART_BYTES, PART_REDIS_ITEMS_MAX, PART_SIBLINGS_MAX, may_split_redis, slice_redis,
-};
+use crate::parts::{PART_BYTES, PART_REDIS_ITEMS_MAX, PART_SIBLINGS_MAX, slice_redis, split_crdt};
+use crate::remainder::{Remainder, remainder};
 use crate::restore::Outcome;
 use crate::retries::{LARGE_VALUE_TIMEOUT, RetryState};
-use crate::target::RestoreTarget;
-use crate::write::{BackupPayload, StoredValue, expiry_spec, to_new_values};
+use crate::target::{Access, RestoreTarget};
+use crate::write::{BackupPayload, StoredCrdt, expiry_spec, to_new_values};
 
 /// The allowance for clock skew: a node may consider a value expired this many milliseconds early.
 const EXPIRES_SOON_MS: u64 = 60_000;
 
-const MAY_BE_INCOMPLETE: &str = "large value was modified during the restore and may be \
-                                 incomplete; restore into a new bucket with --as and compare";
+/// Why a write of a key has failed.
+enum WriteError {
+    Client(ClientError),
+    /// No retry can store the value, for this reason.
+    Unsupported(String),
+}
 
-/// Returns the options for a read or condition that sees every value stored on a majority of the
-/// primaries, regardless of the bucket's own quorums. Fallbacks do not count.
-pub(crate) fn majority_read() -> Options {
-    Options {
-        r: Some(Quorum::Majority),
-        pr: Some(Quorum::Majority),
-        ..Options::default()
+impl From<ClientError> for WriteError {
+    fn from(error: ClientError) -> Self {
+        WriteError::Client(error)
     }
-}
-
-/// The progress that earlier attempts of the current restore have made on one key.
-#[derive(Default)]
-pub(crate) struct KeyProgress {
-    /// Whether an attempt may have modified the key.
-    pub(crate) has_written: bool,
-    /// The index of the next part to merge, for a counter, set or map that is split across
-    /// requests.
-    pub(crate) next_part: usize,
-}
-
-impl KeyProgress {
-    /// Returns the outcome for a key that needs no further writes.
-    pub(crate) fn outcome(&self) -> Outcome {
-        if self.has_written {
-            Outcome::Written
-        } else {
-            Outcome::Present
-        }
-    }
-}
-
-/// Whether a key is written under the ordinary size limits or with `allow_oversized`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LimitMode {
-    Ordinary,
-    Oversized,
-    /// The ordinary limits apply, because oversized writes need the `buckets` role, which the
-    /// client lacks.
-    Denied,
 }
 
 /// The state of one key's restore, across retries.
@@ -73,29 +37,26 @@ pub(crate) struct KeyRestore<'a> {
     client: Client,
     target: &'a RestoreTarget,
     key: String,
-    /// Whether an earlier, interrupted restore may have written the key.
-    continues: bool,
-    progress: KeyProgress,
-    limits: LimitMode,
+    /// Whether an attempt of this run may have modified the key.
+    has_written: bool,
+    /// Whether the key may have a value, so that it must be read before the next write.
+    may_exist: bool,
+    /// Whether the key is written with `allow_oversized`.
+    is_oversized: bool,
     /// The number of siblings or Redis items per oversized request. It is halved until a request
     /// fits.
     part_len: Option<usize>,
 }
 
 impl<'a> KeyRestore<'a> {
-    pub(crate) fn new(
-        client: Client,
-        target: &'a RestoreTarget,
-        key: String,
-        continues: bool,
-    ) -> Self {
+    pub(crate) fn new(client: Client, target: &'a RestoreTarget, key: String) -> Self {
         KeyRestore {
             client,
             target,
             key,
-            continues,
-            progress: KeyProgress::default(),
-            limits: LimitMode::Ordinary,
+            has_written: false,
+            may_exist: target.may_have_keys,
+            is_oversized: false,
             part_len: None,
         }
     }
@@ -115,22 +76,18 @@ impl<'a> KeyRestore<'a> {
             if !retain_unexpired(&mut content, clock.now_ms()) {
                 return Ok(Outcome::Expired);
             }
-            let error = match self.try_write(&content, clock.now_ms()).await {
-                Ok(Outcome::Rejected(reason)) => break reason,
+            let result = match self.target.access {
+                Access::Closed { .. } => self.write_remainder(&content).await,
+                Access::Live { .. } => self.create_if_absent(&content).await,
+            };
+            let error = match result {
                 Ok(outcome) => return Ok(outcome),
-                Err(error) => error,
+                Err(WriteError::Unsupported(reason)) => break reason,
+                Err(WriteError::Client(error)) => error,
             };
-            self.progress.has_written |= error.is_outcome_unknown();
-            if self.try_adapt_to_limits(&error) {
-                continue;
-            }
-            // A restore replaces no value, so it can repeat a write in every kind of bucket.
-            let should_retry = if error.is_outcome_unknown() {
-                retries.wait(&error).await
-            } else {
-                retries.wait_to_write(&error, &self.client, bucket).await
-            };
-            if should_retry {
+            self.has_written |= error.is_outcome_unknown();
+            // Every retry reads the key first, so it is safe in every kind of bucket.
+            if self.try_adapt_to_limits(&error) || retries.wait(&error).await {
                 continue;
             }
             if error.is_retryable()
@@ -159,15 +116,12 @@ impl<'a> KeyRestore<'a> {
     /// Switches to oversized writes or smaller parts if that may avoid `error`. Returns whether
     /// anything changed.
     fn try_adapt_to_limits(&mut self, error: &ClientError) -> bool {
-        match (self.limits, error.rejection(), self.part_len) {
-            (LimitMode::Ordinary, ..) if may_exceed_limit(error) => {
-                self.limits = LimitMode::Oversized;
+        match (self.is_oversized, error.rejection(), self.part_len) {
+            (false, ..) if may_exceed_limit(error) => {
+                self.is_oversized = true;
                 self.client = self.client.with_timeout(LARGE_VALUE_TIMEOUT);
             }
-            (LimitMode::Oversized, Some(RejectionKind::PermissionDenied), _) => {
-                self.limits = LimitMode::Denied;
-            }
-            (LimitMode::Oversized, Some(RejectionKind::TooLarge), Some(len @ 2..)) => {
+            (true, Some(RejectionKind::TooLarge), Some(len @ 2..)) => {
                 self.part_len = Some(len.div_ceil(2));
             }
             _ => return false,
@@ -176,78 +130,132 @@ impl<'a> KeyRestore<'a> {
     }
 
     fn rejection_text(&self, error: &ClientError) -> String {
-        let hint = match error.rejection() {
-            Some(RejectionKind::ConditionFailed) => {
-                return "too many concurrent updates; pause its writers and rerun with --continue"
-                    .to_owned();
-            }
-            _ if self.limits == LimitMode::Denied && may_exceed_limit(error) => {
-                if self.target.crdts.is_some() && self.progress.has_written {
-                    "partially restored, so restore it again with --as and the role 'buckets'"
-                } else {
-                    "to exceed the limits, rerun with --continue and the role 'buckets'"
-                }
-            }
-            Some(RejectionKind::TooLarge) => {
+        let message = error.message(None);
+        let hint = match self.target.access {
+            Access::Closed { .. } if error.rejection() == Some(RejectionKind::TooLarge) => {
                 "raise value_bytes_max on the nodes and rerun with --continue"
             }
-            _ => return error.message(None),
+            Access::Live { .. } if may_exceed_limit(error) => {
+                "restore the whole bucket under another name with --as"
+            }
+            _ => return message,
         };
         // Replace the node's hint, which is meant for applications.
-        let message = error.message(None);
         let condition = message.split("; ").next().unwrap_or_default();
         format!("{condition}; {hint}")
     }
 
-    async fn try_write(
-        &mut self,
-        content: &BackupPayload,
-        now_ms: u64,
-    ) -> Result<Outcome, ClientError> {
-        let bucket = self.client.bucket(&self.target.name);
-        let options = self.write_options(majority_read());
-        match content {
-            BackupPayload::Values(values) if self.target.keeps_siblings => {
-                self.add_siblings(&bucket, values).await
-            }
-            BackupPayload::Values(values) => {
-                let put = bucket
-                    .restore(&self.key, to_new_values(values))
-                    .options(options);
-                self.progress.has_written |= was_created(put.if_absent().await)?;
-                Ok(self.progress.outcome())
-            }
-            BackupPayload::Crdt(stored) => match (&stored.value, &self.target.crdts) {
-                (Value::Redis(value), _) => {
-                    self.write_redis(&bucket, value, stored.expires_ms).await
+    /// Makes a key of a closed bucket equal to `wanted`, part by part.
+    async fn write_remainder(&mut self, wanted: &BackupPayload) -> Result<Outcome, WriteError> {
+        let mut has_deleted = false;
+        loop {
+            let (existing, context) = self.read().await?.unzip();
+            let missing = match existing
+                .as_ref()
+                .map(|existing| remainder(wanted, existing))
+            {
+                None => wanted.clone(),
+                Some(Remainder::Missing(missing)) => missing,
+                Some(Remainder::Nothing) if self.has_written => return Ok(Outcome::Written),
+                Some(Remainder::Nothing) => return Ok(Outcome::Present),
+                Some(Remainder::Mismatch) if has_deleted => {
+                    let reason = "value changed during the restore; run one restore at a time";
+                    return Err(WriteError::Unsupported(reason.to_owned()));
                 }
-                (_, Some(crdts)) => {
-                    let progress = &mut self.progress;
-                    crdts
-                        .write(&bucket, &self.key, stored, options, progress, now_ms)
-                        .await
+                Some(Remainder::Mismatch) => {
+                    let delete = self.bucket().delete(&self.key).options(self.read_options());
+                    delete.w(Quorum::Majority).await?;
+                    has_deleted = true;
+                    continue;
                 }
-                (value, None) => Ok(Outcome::Rejected(format!(
-                    "bucket kind mismatch: the backup has a {}; restore into a new bucket",
-                    value.kind_name()
-                ))),
-            },
+            };
+            let part = self.first_part(&missing);
+            self.write(&part, wanted, existing.as_ref(), context)
+                .await?;
+            if part == missing {
+                return Ok(Outcome::Written);
+            }
         }
     }
 
-    fn write_options(&self, mut options: Options) -> Options {
-        if self.limits == LimitMode::Oversized {
-            options.allow_oversized = true;
-            // Use a majority quorum, so that the read before the value's next part observes this
-            // write.
-            options.w = Some(Quorum::Majority);
+    /// Creates a key of a live bucket if no primary has a value. It uses a single request, so
+    /// clients never see a part of the value.
+    async fn create_if_absent(&mut self, wanted: &BackupPayload) -> Result<Outcome, WriteError> {
+        let Some((existing, _)) = self.read().await? else {
+            self.write(wanted, wanted, None, None).await?;
+            return Ok(Outcome::Written);
+        };
+        if self.has_written && remainder(wanted, &existing) == Remainder::Nothing {
+            Ok(Outcome::Written)
+        } else {
+            Ok(Outcome::Present)
         }
-        options
+    }
+
+    fn bucket(&self) -> Bucket {
+        self.client.bucket(&self.target.name)
+    }
+
+    /// Returns the options of reads and conditions. They ignore the bucket's own quorums, and
+    /// fallbacks do not count.
+    fn read_options(&self) -> Options {
+        let (quorum, closed_generation) = match self.target.access {
+            Access::Closed { generation } => (Quorum::Majority, Some(generation)),
+            Access::Live { .. } => (Quorum::All, None),
+        };
+        Options {
+            r: Some(quorum),
+            pr: Some(quorum),
+            closed_generation,
+            ..Options::default()
+        }
+    }
+
+    /// Reads the key. The first write to a new closed bucket needs no read.
+    async fn read(&mut self) -> Result<Option<(BackupPayload, Context)>, ClientError> {
+        if !self.may_exist {
+            self.may_exist = true;
+            return Ok(None);
+        }
+        let options = Options {
+            allow_oversized: true,
+            ..self.read_options()
+        };
+        let found = self.bucket().get_entry(&self.key).options(options).await?;
+        Ok(found.map(|entry| {
+            let context = entry.context.clone();
+            (BackupPayload::from(entry), context)
+        }))
+    }
+
+    /// Returns as much of `missing` as the next request should carry.
+    fn first_part(&mut self, missing: &BackupPayload) -> BackupPayload {
+        let stored = match missing {
+            BackupPayload::Values(values) => {
+                let len = self.next_part_len(values.len(), PART_SIBLINGS_MAX);
+                return BackupPayload::Values(values[..len].to_vec());
+            }
+            BackupPayload::Crdt(stored) => stored,
+        };
+        let value = match &stored.value {
+            Value::Redis(value) => {
+                let len = self.next_part_len(value.items(), PART_REDIS_ITEMS_MAX);
+                Value::Redis(slice_redis(value, 0, len))
+            }
+            value => {
+                let first = split_crdt(value).into_iter().next();
+                first.unwrap_or_else(|| value.clone())
+            }
+        };
+        BackupPayload::Crdt(StoredCrdt {
+            value,
+            expires_ms: stored.expires_ms,
+        })
     }
 
     /// How many of the `remaining` siblings or items to send in the next request.
     fn next_part_len(&mut self, remaining: usize, max: usize) -> usize {
-        if self.limits != LimitMode::Oversized {
+        if !self.is_oversized {
             return remaining;
         }
         let len = self.part_len.unwrap_or(max).min(remaining);
@@ -255,117 +263,76 @@ impl<'a> KeyRestore<'a> {
         len
     }
 
-    /// Adds the values as siblings of whatever clients have written, skipping those that an earlier
-    /// attempt or run already restored.
-    ///
-    /// A value that a client has since replaced is indistinguishable from one that was never
-    /// restored. It is added again, because a stale sibling is better than a lost value.
-    async fn add_siblings(
+    /// Adds `part` of `wanted` to the key, provided that the key still has the `existing` content
+    /// that was read with `context`.
+    async fn write(
         &mut self,
-        bucket: &Bucket,
-        values: &[StoredValue],
-    ) -> Result<Outcome, ClientError> {
-        let mut missing = values.to_vec();
-        let read = Options {
-            r: Some(Quorum::Majority),
-            allow_oversized: true,
-            ..Options::default()
+        part: &BackupPayload,
+        wanted: &BackupPayload,
+        existing: Option<&BackupPayload>,
+        context: Option<Context>,
+    ) -> Result<(), WriteError> {
+        let bucket = self.bucket();
+        let options = Options {
+            // Use a majority, so that the read before the value's next part observes this write.
+            w: (self.is_oversized || matches!(part, BackupPayload::Crdt(_)))
+                .then_some(Quorum::Majority),
+            allow_oversized: self.is_oversized,
+            ..self.read_options()
         };
-        if (self.continues || self.progress.has_written)
-            && let Some(existing) = bucket.get(&self.key).options(read).await?
-        {
-            for sibling in existing.siblings.into_iter().map(StoredValue::from) {
-                if let Some(index) = missing
-                    .iter()
-                    .position(|value| value.value == sibling.value)
-                {
-                    missing.swap_remove(index);
+        match part {
+            BackupPayload::Values(values) => {
+                let put = bucket.restore(&self.key, to_new_values(values));
+                if self.target.keeps_siblings && self.target.is_closed() {
+                    // Omit the condition, which would cost a read and replace the earlier parts.
+                    let blind = Options {
+                        r: None,
+                        pr: None,
+                        ..options
+                    };
+                    put.options(blind).context(None).await?;
+                } else {
+                    put.options(options).if_absent().await?;
                 }
             }
+            BackupPayload::Crdt(StoredCrdt { value, expires_ms }) => {
+                let operation = add_operation(value, existing.is_some())?;
+                let mut change = bucket.change(&self.key, &operation).options(options);
+                change = match context {
+                    Some(context) => change.if_unchanged(context),
+                    None => change.if_absent().ttl(expiry_spec(*expires_ms)),
+                };
+                if operation.increments_counter() {
+                    change = change.op_id(self.op_id(wanted, existing)).as_retry();
+                }
+                change.await?;
+            }
         }
-        while !missing.is_empty() {
-            let len = self.next_part_len(missing.len(), PART_SIBLINGS_MAX);
-            bucket
-                .restore(&self.key, to_new_values(&missing[..len]))
-                .options(self.write_options(Options::default()))
-                .context(None)
-                .await?;
-            self.progress.has_written = true;
-            missing.drain(..len);
-        }
-        Ok(self.progress.outcome())
+        self.has_written = true;
+        Ok(())
     }
 
-    /// Creates a Redis value if the key is absent, or completes a partially restored one.
-    async fn write_redis(
-        &mut self,
-        bucket: &Bucket,
-        value: &RedisValue,
-        expires_ms: Option<u64>,
-    ) -> Result<Outcome, ClientError> {
-        let options = Options {
-            w: Some(Quorum::Majority),
-            ..self.write_options(majority_read())
-        };
-        loop {
-            let mut start = 0;
-            let mut context = None;
-            if (self.progress.has_written || (self.continues && may_split_redis(value)))
-                && let Some(existing) = bucket.get_crdt(&self.key).options(majority_read()).await?
-            {
-                start = match existing.typed() {
-                    Value::Redis(found) if found == value => return Ok(self.progress.outcome()),
-                    Value::Redis(found) if *found == slice_redis(value, 0, found.items()) => {
-                        found.items()
-                    }
-                    // A client has written to the key, possibly after only some items were
-                    // restored, so report the value as possibly incomplete.
-                    _ if value.items() > 1 => {
-                        return Ok(Outcome::Rejected(MAY_BE_INCOMPLETE.to_owned()));
-                    }
-                    _ => return Ok(Outcome::Present),
-                };
-                context = Some(existing.context);
-            }
-            let len = self.next_part_len(value.items() - start, PART_REDIS_ITEMS_MAX);
-            let part = slice_redis(value, start, len);
-            if start == 0 {
-                let create = bucket
-                    .change(&self.key, &Operation::Redis(KeyCommand::restore(&part)))
-                    .options(options)
-                    .ttl(expiry_spec(expires_ms))
-                    .if_absent();
-                if self.progress.has_written {
-                    // If the key exists, a delayed attempt may have created only its first part.
-                    // The failed condition leads to a retry, which reads it again.
-                    create.await?;
-                } else if !was_created(create.await)? {
-                    return Ok(Outcome::Present);
-                }
-            } else {
-                bucket
-                    .change(
-                        &self.key,
-                        &Operation::Redis(KeyCommand::restore_more(&part)),
-                    )
-                    .options(options)
-                    .if_unchanged(context)
-                    .await?;
-            }
-            self.progress.has_written = true;
-            if start + len == value.items() {
-                return Ok(Outcome::Written);
-            }
+    /// Returns the operation id of an increment. A read can miss an interrupted write that reached
+    /// only one replica. Its repetition has the same id, so the counter counts only one of them.
+    fn op_id(&self, wanted: &BackupPayload, existing: Option<&BackupPayload>) -> String {
+        let mut id = blake3::Hasher::new();
+        if let Access::Live { run_id } = self.target.access {
+            id.update(&run_id.to_le_bytes());
         }
+        let contents = rmp_serde::to_vec(&(wanted, existing)).expect("contents serialise");
+        id.update(&contents).finalize().to_hex().to_string()
     }
 }
 
-/// Returns whether an `if_absent` write has created its key.
-fn was_created<T>(result: Result<T, ClientError>) -> Result<bool, ClientError> {
-    match result {
-        Ok(_) => Ok(true),
-        Err(error) if error.rejection() == Some(RejectionKind::ConditionFailed) => Ok(false),
-        Err(error) => Err(error),
+/// Returns the operation that adds `value` to a key.
+fn add_operation(value: &Value, key_exists: bool) -> Result<Operation, WriteError> {
+    match value {
+        Value::Redis(items) if key_exists => Ok(Operation::Redis(KeyCommand::restore_more(items))),
+        Value::Redis(items) => Ok(Operation::Redis(KeyCommand::restore(items))),
+        _ => match value.change_from(None) {
+            Ok(operation) => Ok(operation.expect("a value differs from an absent key")),
+            Err(overflow) => Err(WriteError::Unsupported(overflow.to_string())),
+        },
     }
 }
 

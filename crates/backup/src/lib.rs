@@ -63,8 +63,8 @@
 //! implement the operations, and `target` prepares each bucket for a restore. `schedule` decides
 //! when a node starts a backup. `quorate export` and `quorate import` also use `pages`, which reads
 //! values, and `write`, which stores them. `series` detects an emptied cluster, and `settings`
-//! compares a restored bucket with its backup. `key_restore` restores one key, `crdt_restore`
-//! merges CRDTs, and `parts` splits large values.
+//! compares a restored bucket with its backup. `key_restore` restores one key, `remainder` finds
+//! what a key lacks, and `parts` splits large values.
 //!
 //! `lineage` defines the receipts that tell a cluster's backups from a copy's, `receipts` stores
 //! them, and `position` finds the cluster's history with them. `catalog` lists the histories, and
@@ -79,7 +79,6 @@ mod catalog;
 mod clock;
 #[cfg(test)]
 mod copies;
-mod crdt_restore;
 mod create;
 mod error;
 mod file;
@@ -100,6 +99,7 @@ mod prune;
 mod rate_limit;
 mod read;
 mod receipts;
+mod remainder;
 mod repository;
 mod restore;
 mod retries;
@@ -123,9 +123,10 @@ pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
 pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, drop_history, prune};
 pub use repository::{Repository, local_directory, redact_location};
-pub use restore::{RestoreOptions, RestoreSummary, bucket_flags, restore};
+pub use restore::{KeySelection, RestoreOptions, RestoreSummary, bucket_flags, restore};
 pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};
+pub use target::{resume_flags, set_restore_phase};
 pub use verify::{CorruptFile, VerifyReport, verify};
 pub use write::{
     BackupPayload, StoredCrdt, StoredValue, change_crdt, create_bucket, has_keys, has_same_values,

@@ -20,12 +20,6 @@ pub(crate) const PART_REDIS_ITEMS_MAX: usize = Budget::STEPS / Budget::STEPS_PER
 /// An upper bound on the encoding overhead (length prefixes and tags) per item, in bytes.
 const ITEM_OVERHEAD: usize = 16;
 
-/// Whether a restore may need several requests for this value.
-pub(crate) fn may_split_redis(value: &RedisValue) -> bool {
-    let items = value.items();
-    items > PART_REDIS_ITEMS_MAX || value.bytes() + items * ITEM_OVERHEAD > PART_BYTES
-}
-
 /// Returns up to `count` items of a collection, from index `start`. A string is not split.
 pub(crate) fn slice_redis(value: &RedisValue, start: usize, count: usize) -> RedisValue {
     fn slice<C: IntoIterator + FromIterator<C::Item>>(items: C, start: usize, count: usize) -> C {
@@ -43,8 +37,7 @@ pub(crate) fn slice_redis(value: &RedisValue, start: usize, count: usize) -> Red
 /// Splits a counter, set or map into parts that each fit into one operation. Merging all parts
 /// yields the original value.
 ///
-/// The result must depend only on the value, because a resumed restore deduplicates increments by
-/// the index of their part.
+/// The result must depend only on the value, because a repeated increment reuses its operation id.
 pub(crate) fn split_crdt(value: &Value) -> Vec<Value> {
     let mut splitter = Splitter::default();
     splitter.visit(value);

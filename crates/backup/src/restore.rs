@@ -1,11 +1,14 @@
 //! Writes a backup into a cluster.
+//!
+//! *Invariant:* a restore never undoes a client's write. It closes each bucket to clients, and
+//! opens it only once it has all keys. In a live bucket, it only creates keys that no primary has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
 use quorate_client::{Client, Quorum};
-use quorate_protocol::{CLUSTER_BUCKET, format_timestamp};
+use quorate_protocol::{CLUSTER_BUCKET, RestorePhase, format_timestamp};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::catalog::BackupCatalog;
@@ -17,9 +20,9 @@ use crate::progress::{Progress, Remarks};
 use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::RetryState;
-use crate::target::RestoreTarget;
+use crate::target::{BucketRestore, RestoreTarget};
 use crate::verify::CorruptFile;
-use crate::write::BackupPayload;
+use crate::write::{BackupPayload, describe};
 
 /// The maximum number of concurrent key writes.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -28,6 +31,37 @@ const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
 /// The maximum number of rejected keys listed in the summary.
 const REJECTED_MAX: usize = 20;
+/// The maximum number of existing keys listed in the summary.
+const EXISTING_MAX: usize = 1_000;
+
+/// The feature level at which nodes can close buckets. Nodes enforce it too, but those of version
+/// 0.3 cannot decode the request.
+const FEATURE_LEVEL: u32 = 2;
+
+/// Some keys of a bucket.
+#[derive(Clone, Debug, Default)]
+pub struct KeySelection {
+    /// Whole keys.
+    pub keys: BTreeSet<String>,
+    /// Key prefixes.
+    pub prefixes: BTreeSet<String>,
+}
+
+impl KeySelection {
+    fn contains(&self, key: &str) -> bool {
+        self.keys.contains(key) || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Removes the keys and prefixes that match `key`.
+    fn remove_matches(&mut self, key: &str) {
+        self.keys.remove(key);
+        self.prefixes.retain(|prefix| !key.starts_with(prefix));
+    }
+
+    fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.prefixes.is_empty()
+    }
+}
 
 /// Restore options.
 #[derive(Clone, Debug, Default)]
@@ -35,10 +69,11 @@ pub struct RestoreOptions {
     /// The buckets to restore, mapped to their new names. `None` restores all buckets under their
     /// original names.
     pub buckets: Option<BTreeMap<String, String>>,
-    /// Whether to resume an interrupted restore. The buckets then need not be empty: existing
-    /// values are kept, and missing siblings are added. Counters, sets and maps are still merged
-    /// within 23 hours of the original start.
+    /// Whether to resume an interrupted restore of the same backup. This completes its closed
+    /// buckets, and restores those that it has not begun. It never changes an open bucket's keys.
     pub continues: bool,
+    /// If set, the buckets stay open, and only these keys are restored, where they are absent.
+    pub missing_only: Option<KeySelection>,
     /// Whether to restore client credentials too. They are taken from the cluster's latest backup
     /// that has them, and merged with the existing ones. A credential that is revoked on either
     /// side remains revoked.
@@ -57,11 +92,17 @@ pub struct RestoreSummary {
     pub keys: u64,
     /// The number of keys that were skipped because they already had a value.
     pub present: u64,
+    /// With `missing_only`, the buckets and names of those keys. At most `EXISTING_MAX`.
+    pub existing: Vec<(String, String)>,
+    /// With `missing_only`, the keys and prefixes that match nothing in the backup.
+    pub unmatched: KeySelection,
+    /// The buckets that remain closed to clients, by their names in the cluster.
+    pub closed: Vec<String>,
     /// The number of keys whose values have expired since the backup.
     pub expired: u64,
     /// The number of keys that are lost, because files are damaged.
     pub lost: u64,
-    /// The keys that could not be written or merged, with the reasons. At most `REJECTED_MAX`.
+    /// The keys that could not be written, with the reasons. At most `REJECTED_MAX`.
     pub rejected: Vec<String>,
     /// The total number of rejected keys.
     pub rejected_count: u64,
@@ -84,7 +125,10 @@ impl RestoreSummary {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let has_all_buckets = self.left_out.is_empty() && self.missing.is_empty();
-        has_all_buckets && self.damage.is_empty() && self.rejected_count == 0
+        has_all_buckets
+            && self.damage.is_empty()
+            && self.rejected_count == 0
+            && self.unmatched.is_empty()
     }
 }
 
@@ -92,10 +136,15 @@ impl RestoreSummary {
 #[must_use]
 pub fn bucket_flags(source: &str, name: &str) -> String {
     if source == name {
-        format!("--bucket '{source}'")
+        format!("--bucket {}", quote(source))
     } else {
-        format!("--bucket '{source}' --as '{name}'")
+        format!("--bucket {} --as {}", quote(source), quote(name))
     }
+}
+
+/// Quotes text as one shell word.
+pub(crate) fn quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// The outcome of restoring one key.
@@ -103,13 +152,14 @@ pub(crate) enum Outcome {
     Written,
     Present,
     Expired,
-    /// The key could not be written or merged, for this reason.
+    /// The key could not be written, for this reason.
     Rejected(String),
 }
 
 /// A finished write of one key.
 struct WriteCompletion {
     target: Arc<RestoreTarget>,
+    key: String,
     bytes: usize,
     outcome: Result<Outcome, Error>,
 }
@@ -119,6 +169,8 @@ struct RestoreCounters<'a> {
     restored: RestoreSummary,
     /// The number of keys that each bucket has received, by its name in the backup.
     received: BTreeMap<String, u64>,
+    /// The buckets with rejected keys, by their names in the backup.
+    with_rejections: BTreeSet<String>,
     /// The backup's start time, formatted for `--at`.
     time: String,
     progress: &'a Progress,
@@ -132,9 +184,15 @@ impl RestoreCounters<'_> {
         let restored = &mut self.restored;
         match done.outcome {
             Ok(Outcome::Written) => restored.keys += 1,
-            Ok(Outcome::Present) => restored.present += 1,
+            Ok(Outcome::Present) => {
+                restored.present += 1;
+                if !done.target.is_closed() && restored.existing.len() < EXISTING_MAX {
+                    restored.existing.push((done.target.name.clone(), done.key));
+                }
+            }
             Ok(Outcome::Expired) => restored.expired += 1,
             Ok(Outcome::Rejected(reason)) => {
+                self.with_rejections.insert(done.target.source.clone());
                 restored.rejected_count += 1;
                 if restored.rejected.len() < REJECTED_MAX {
                     restored.rejected.push(reason);
@@ -158,12 +216,20 @@ impl RestoreCounters<'_> {
             .left_out
             .entry(source.clone())
             .or_insert_with(|| {
+                if !target.is_closed() {
+                    return error.to_string();
+                }
                 let flags = bucket_flags(source, &target.name);
-                format!(
-                    "{error} (the bucket may be partially restored); to resume, rerun with --at \
-                 {time} {flags} --continue"
-                )
+                format!("{error}; to resume, rerun with --at {time} {flags} --continue")
             });
+    }
+
+    /// Whether a bucket has received all its keys from intact files.
+    fn is_bucket_complete(&self, bucket: &str) -> bool {
+        let mut damaged = self.restored.damage.iter().flat_map(|file| &file.buckets);
+        !self.has_failed(bucket)
+            && !self.with_rejections.contains(bucket)
+            && !damaged.any(|name| name == bucket)
     }
 
     fn has_failed(&self, bucket: &str) -> bool {
@@ -175,11 +241,13 @@ impl RestoreCounters<'_> {
 /// damaged, the rest is restored.
 ///
 /// A bucket [fails](RestoreSummary::left_out) without affecting the others if the cluster cannot
-/// create or write it, if it exists with a different consistency, or if it already has keys and the
-/// restore is not being resumed.
+/// close or write it, if it exists with a different consistency, or if it already has keys. A
+/// bucket that lacks any key [stays closed](RestoreSummary::closed). Dropping the future leaves all
+/// buckets closed.
 ///
 /// # Errors
-/// If the storage fails, or if a requested bucket did not exist at the time of the backup.
+/// If the storage fails, if a requested bucket did not exist at the time of the backup, if the
+/// cluster's feature level is too low, or if there is no restore to resume.
 pub async fn restore(
     client: &Client,
     repository: &Repository,
@@ -187,51 +255,56 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreSummary, Error> {
+    let level = client.layout().feature_level();
+    if level < FEATURE_LEVEL && options.missing_only.is_none() {
+        return Err(Error::Rejected(format!(
+            "feature level too low: a restore requires level {FEATURE_LEVEL}, cluster has feature \
+             level {level}; run `quorate cluster upgrade` once all nodes are updated"
+        )));
+    }
     let names = target_names(manifest, options)?;
     let mut missing = manifest.missing.clone();
     missing
         .retain(|name| names.contains_key(name) || (options.credentials && name == CLUSTER_BUCKET));
     let mut restored = RestoreSummary {
         missing,
+        unmatched: options.missing_only.clone().unwrap_or_default(),
         ..RestoreSummary::default()
     };
-    let mut targets = BTreeMap::new();
-    let now_ms = repository.now_ms();
-    let time = format_timestamp(manifest.started_ms);
-    let mut remarks = Remarks::new(progress);
-    for bucket in &manifest.buckets {
-        let Some(name) = names.get(&bucket.name) else {
+    let mut buckets = Vec::new();
+    for saved in &manifest.buckets {
+        let Some(name) = names.get(&saved.name) else {
             continue;
         };
-        match RestoreTarget::prepare(
-            client,
-            manifest,
-            bucket,
-            name,
-            options.continues,
-            now_ms,
-            &mut remarks,
-        )
-        .await
-        {
-            Ok(target) => _ = targets.insert(bucket.name.clone(), Arc::new(target)),
+        match describe(client, name).await {
+            Ok(existing) => buckets.push(BucketRestore {
+                client,
+                manifest,
+                saved,
+                existing,
+            }),
             Err(error) => {
-                let source = &bucket.name;
-                let mut reason = error.to_string();
-                if matches!(error, Error::Cluster { .. }) {
-                    let flags = bucket_flags(source, name);
-                    let resume = if options.continues { " --continue" } else { "" };
-                    reason = format!("{reason}; retry with --at {time} {flags}{resume}");
-                }
-                restored.left_out.insert(source.clone(), reason);
+                let error = Error::cluster(format!("failed to describe bucket '{name}'"))(error);
+                restored
+                    .left_out
+                    .insert(saved.name.clone(), error.to_string());
             }
         }
     }
-    progress.set_keys_expected(targets.values().map(|target| target.keys).sum());
+    if options.continues && restored.left_out.is_empty() {
+        check_resumable(&buckets, options)?;
+    }
+    let mut remarks = Remarks::new(progress);
+    let targets = prepare_targets(&buckets, options, &mut restored, &mut remarks).await;
+    restored.remarks = remarks.into_vec();
+    if options.missing_only.is_none() {
+        progress.set_keys_expected(targets.values().map(|target| target.keys).sum());
+    }
     let mut tally = RestoreCounters {
         restored,
         received: BTreeMap::new(),
-        time,
+        with_rejections: BTreeSet::new(),
+        time: format_timestamp(manifest.started_ms),
         progress,
     };
     let rate_limit = RateLimit::new(options.bytes_per_second);
@@ -242,6 +315,12 @@ pub async fn restore(
     let mut writing: JoinSet<WriteCompletion> = JoinSet::new();
     let mut bytes_in_flight = 0;
     while let Some(found) = keys.next(|b| is_wanted(b) && !tally.has_failed(b)).await? {
+        if let Some(selection) = &options.missing_only {
+            if !selection.contains(&found.at.key) {
+                continue;
+            }
+            tally.restored.unmatched.remove_matches(&found.at.key);
+        }
         let Some(content) = found.content else {
             continue; // Its file is damaged.
         };
@@ -260,14 +339,14 @@ pub async fn restore(
         let client = client.clone();
         let clock = repository.shared_clock();
         let key = found.at.key;
-        let continues = options.continues;
         // Spawning starts the write immediately, whereas a plain future would wait to be polled.
         writing.spawn(async move {
-            let outcome = KeyRestore::new(client, &target, key, continues)
+            let outcome = KeyRestore::new(client, &target, key.clone())
                 .run(&*clock, content)
                 .await;
             WriteCompletion {
                 target,
+                key,
                 bytes,
                 outcome,
             }
@@ -280,9 +359,10 @@ pub async fn restore(
         tally.record_completion(done);
     }
     tally.restored.damage = keys.damaged.iter().map(CorruptFile::new).collect();
-    let ended_ms = repository.now_ms();
-    // Restore credentials before deleting the CRDT start markers, so that the restore can be
-    // resumed if this step fails.
+    if !tally.restored.left_out.is_empty() {
+        // The keys of failed buckets were not searched, so they may match.
+        tally.restored.unmatched = KeySelection::default();
+    }
     if options.credentials {
         let history = options.history.as_ref().unwrap_or(&manifest.history);
         match restore_credentials(client, repository, history).await {
@@ -296,31 +376,98 @@ pub async fn restore(
             }
         }
     }
-    let is_complete = tally.restored.is_complete();
-    for target in targets.values() {
+    for target in targets.values().filter(|target| target.is_closed()) {
         if !keys.damaged.is_empty() && !tally.has_failed(&target.source) {
             let received = tally.received.get(&target.source).copied();
             tally.restored.lost += target.keys.saturating_sub(received.unwrap_or(0));
         }
-        let (name, Some(crdts)) = (&target.name, &target.crdts) else {
-            continue;
-        };
-        if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
-            remarks.push(format!(
-                "restore of bucket '{name}' exceeded the 23-hour limit; remaining keys were \
-                 not merged if they already existed"
-            ));
+        if tally.is_bucket_complete(&target.source) {
+            match target.open(client).await {
+                Ok(()) => continue,
+                Err(error) => tally.record_bucket_failure(target, &error),
+            }
         }
-        // An incomplete restore keeps its CRDT start markers, so that it can be resumed once the
-        // cause is fixed.
-        if is_complete && let Err(error) = crdts.end(client).await {
-            let error =
-                Error::cluster(format!("failed to finish restoring bucket '{name}'"))(error);
-            tally.record_bucket_failure(target, &error);
+        // An operator may have opened or dropped the bucket.
+        let current = describe(client, &target.name).await.ok();
+        if current.is_none_or(|bucket| bucket.is_closed()) {
+            tally.restored.closed.push(target.name.clone());
         }
     }
-    tally.restored.remarks = remarks.into_vec();
     Ok(tally.restored)
+}
+
+/// Checks that an earlier restore of this backup has begun some of the buckets, and is incomplete.
+fn check_resumable(buckets: &[BucketRestore<'_>], options: &RestoreOptions) -> Result<(), Error> {
+    let phases: Vec<_> = buckets.iter().map(BucketRestore::earlier_phase).collect();
+    if phases.iter().all(Option::is_none) {
+        // A newer backup may have been created since the interruption.
+        buckets
+            .iter()
+            .try_for_each(BucketRestore::check_not_closed)?;
+        return Err(Error::Rejected(
+            "nothing to resume: no restore of this backup has begun; omit --continue, or bring \
+             back deleted keys with --missing-only"
+                .to_owned(),
+        ));
+    }
+    if !options.credentials
+        && phases
+            .iter()
+            .all(|phase| *phase == Some(RestorePhase::Complete))
+    {
+        return Err(Error::Rejected(
+            "nothing to resume: the restore is complete, and its buckets are open; bring back \
+             deleted keys with --missing-only"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the buckets that are ready for their keys, by their names in the backup. Records the
+/// failures of the others in `restored`.
+async fn prepare_targets(
+    buckets: &[BucketRestore<'_>],
+    options: &RestoreOptions,
+    restored: &mut RestoreSummary,
+    remarks: &mut Remarks<'_>,
+) -> BTreeMap<String, Arc<RestoreTarget>> {
+    let mut targets = BTreeMap::new();
+    for bucket in buckets {
+        let source = &bucket.saved.name;
+        let name = &bucket.existing.name;
+        let prepared = match bucket.earlier_phase() {
+            _ if options.missing_only.is_some() => bucket.live_target(),
+            Some(RestorePhase::Complete) if options.continues => {
+                remarks.push(format!("bucket '{name}' is already restored"));
+                continue;
+            }
+            Some(_) if options.continues => bucket.resume(remarks).await,
+            _ => bucket.begin(remarks).await,
+        };
+        let error = match prepared {
+            Ok(target) => {
+                targets.insert(source.clone(), Arc::new(target));
+                continue;
+            }
+            Err(error) => error,
+        };
+        // The bucket may have been closed before the failure.
+        let current = describe(bucket.client, name).await;
+        let is_closed = current.is_ok_and(|current| current.is_closed());
+        if is_closed {
+            restored.closed.push(name.clone());
+        }
+        let mut reason = error.to_string();
+        if matches!(error, Error::Cluster { .. }) {
+            let time = format_timestamp(bucket.manifest.started_ms);
+            let flags = bucket_flags(source, name);
+            let resume = if is_closed { " --continue" } else { "" };
+            reason = format!("{reason}; retry with --at {time} {flags}{resume}");
+        }
+        restored.left_out.insert(source.clone(), reason);
+    }
+    targets
 }
 
 /// Maps each bucket to restore to its name in the cluster. Includes the buckets that a partial

@@ -60,8 +60,12 @@ impl RetryState {
     /// Returns whether to retry after `error`, and if so, first sleeps for the backoff. For writes
     /// that replace a value, use [`RetryState::wait_to_write`].
     ///
-    /// A failed condition is retried too, because each attempt reads the key again.
+    /// A failed condition is retried too, because each attempt reads the key again. A closed bucket
+    /// is not, because its restore may take hours.
     pub async fn wait(&mut self, error: &Error) -> bool {
+        if error.rejection() == Some(RejectionKind::BucketClosed) {
+            return false;
+        }
         let is_outdated = error.rejection() == Some(RejectionKind::ConditionFailed);
         if matches!(error, Error::TimedOut { .. } | Error::QuorumTimeout { .. }) {
             self.timeouts += 1;

@@ -1,17 +1,30 @@
-//! Checks and creates the buckets that a restore writes to.
+//! Prepares the buckets that a restore writes to, and opens them afterwards.
 
-use quorate_client::Client;
-use quorate_protocol::{BucketDescription, BucketKind, Consistency};
+use quorate_client::{Client, Error as ClientError, RejectionKind};
+use quorate_protocol::{
+    BucketAction, BucketDescription, BucketKind, Consistency, Options, Quorum, RestorePhase,
+    RestoreSource, RestoreState, SupersededGenerations, format_timestamp,
+};
 
-use crate::crdt_restore::CrdtRestorer;
 use crate::error::Error;
 use crate::manifest::{BucketManifest, Manifest};
 use crate::progress::Remarks;
-use crate::settings::overlap_warning;
+use crate::restore::{bucket_flags, quote};
+use crate::retries::RetryState;
+use crate::settings::{overlap_warning, property};
 use crate::write::{
-    PreparedBucket, describe, ensure_writable, has_keys, is_linearizable, missing_regions_hint,
-    prepare_bucket,
+    PreparedBucket, close_bucket, describe, has_keys, is_linearizable, missing_regions_hint,
 };
+
+/// How a restore keeps its writes apart from those of clients.
+#[derive(Clone, Copy)]
+pub(crate) enum Access {
+    /// The bucket is closed to clients in this generation.
+    Closed { generation: u32 },
+    /// Clients use the bucket, so only absent keys are written. `run_id` is random, because a
+    /// deleted counter remembers the operation ids of earlier runs.
+    Live { run_id: u64 },
+}
 
 /// A bucket that is ready to receive the keys of a backup.
 pub(crate) struct RestoreTarget {
@@ -23,83 +36,286 @@ pub(crate) struct RestoreTarget {
     pub(crate) keys: u64,
     /// Whether a put with an empty context keeps the existing values as siblings.
     pub(crate) keeps_siblings: bool,
-    /// The restorer for a bucket of counters, sets or maps. `None` for other bucket kinds.
-    pub(crate) crdts: Option<CrdtRestorer>,
+    /// Whether clients or an earlier run may have written to the bucket.
+    pub(crate) may_have_keys: bool,
+    pub(crate) access: Access,
 }
 
-impl RestoreTarget {
-    /// Checks that the bucket `name` has the consistency of the backup, and that it is empty unless
-    /// the restore `continues`. Creates it with the properties of the backup.
-    pub(crate) async fn prepare(
-        client: &Client,
-        manifest: &Manifest,
-        bucket: &BucketManifest,
-        name: &str,
-        continues: bool,
-        now_ms: u64,
-        remarks: &mut Remarks<'_>,
-    ) -> Result<RestoreTarget, Error> {
-        check_consistency(client, bucket, name).await?;
-        let is_empty = !has_keys(client, name)
-            .await
-            .map_err(Error::cluster(format!("failed to list bucket '{name}'")))?;
-        if !is_empty && !continues {
+/// A bucket of a backup, and the bucket of the cluster that it is restored into.
+pub(crate) struct BucketRestore<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) manifest: &'a Manifest,
+    pub(crate) saved: &'a BucketManifest,
+    /// The cluster's bucket before the restore.
+    pub(crate) existing: BucketDescription,
+}
+
+impl BucketRestore<'_> {
+    fn source(&self) -> RestoreSource {
+        RestoreSource {
+            cluster: self.manifest.history.to_string(),
+            started_ms: self.manifest.started_ms,
+            bucket: self.saved.name.clone(),
+        }
+    }
+
+    /// Returns the phase of an earlier restore from the same source. `None` if there is none.
+    pub(crate) fn earlier_phase(&self) -> Option<RestorePhase> {
+        let restore = self.existing.restore.as_ref()?;
+        (restore.source == self.source()).then_some(restore.phase)
+    }
+
+    /// Closes an empty bucket, or creates a closed one with the properties of the backup.
+    pub(crate) async fn begin(&self, remarks: &mut Remarks<'_>) -> Result<RestoreTarget, Error> {
+        let name = &self.existing.name;
+        self.check_not_closed()?;
+        check_consistency(&self.existing, self.saved)?;
+        if self.existing.created {
+            self.check_kind()?;
+        }
+        let has_keys = has_keys(self.client, name).await;
+        if has_keys.map_err(Error::cluster(format!("failed to list bucket '{name}'")))? {
             return Err(Error::Rejected(format!(
                 "bucket '{name}' is not empty; restore under another name with --bucket '{}' \
-                 --as NEW (use --continue only to resume an interrupted restore)",
-                bucket.name
+                 --as NEW, or bring back deleted keys with --missing-only",
+                self.saved.name
             )));
         }
+        let closed = close_target(self.client, self.saved, &self.existing, self.source()).await?;
+        self.closed_target(closed, false, remarks).await
+    }
+
+    /// Resumes an earlier restore. A quorum confirms that the bucket is still closed, because the
+    /// node that has described it may have missed its opening.
+    pub(crate) async fn resume(&self, remarks: &mut Remarks<'_>) -> Result<RestoreTarget, Error> {
+        let name = &self.existing.name;
+        if !self.existing.is_closed() {
+            return Err(Error::Rejected(format!(
+                "cannot resume: bucket '{name}' is open, so clients may have changed it; bring \
+                 back absent keys with --missing-only"
+            )));
+        }
+        let generation = self.existing.generation;
+        let confirmed = set_restore_phase(self.client, name, generation, RestorePhase::Closed)
+            .await
+            .map_err(Error::cluster(format!(
+                "failed to resume restoring bucket '{name}'"
+            )))?;
+        let closed = PreparedBucket::existing(confirmed, self.saved_properties());
+        self.closed_target(closed, true, remarks).await
+    }
+
+    /// Checks that a live bucket can receive its absent keys.
+    pub(crate) fn live_target(&self) -> Result<RestoreTarget, Error> {
+        self.check_not_closed()?;
+        let name = &self.existing.name;
+        if !self.existing.exists() {
+            return Err(Error::Rejected(format!(
+                "bucket not found: '{name}'; restore the whole bucket without --missing-only"
+            )));
+        }
+        self.check_kind()?;
+        let run_id = rand::random();
+        Ok(self.target(&self.existing, Access::Live { run_id }, true))
+    }
+
+    /// Rejects a bucket that another run has closed, and says how to resume that run.
+    pub(crate) fn check_not_closed(&self) -> Result<(), Error> {
+        match &self.existing.restore {
+            Some(restore) if self.existing.is_closed() => Err(Error::Rejected(format!(
+                "bucket '{}' is closed by an incomplete restore; resume it with {}",
+                self.existing.name,
+                resume_flags(&self.existing.name, &restore.source)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Rejects an existing bucket that cannot store the backed-up kind of values.
+    fn check_kind(&self) -> Result<(), Error> {
+        let BucketDescription { name, kind, .. } = &self.existing;
+        let saved = property(self.saved_properties(), "kind");
+        let saved = saved.unwrap_or(BucketKind::default().name());
+        let is_plain = |kind: &str| kind.parse::<BucketKind>().is_ok_and(|kind| !kind.is_crdt());
+        if kind == saved || (is_plain(kind) && is_plain(saved)) {
+            return Ok(());
+        }
+        Err(Error::Rejected(format!(
+            "kind mismatch for bucket '{name}' (cluster: {kind}, backup: {saved}); restore the \
+             whole bucket with --bucket '{}' --as NEW",
+            self.saved.name
+        )))
+    }
+
+    fn saved_properties(&self) -> &[(String, String)] {
+        let saved = self.saved;
+        saved.properties.as_ref().unwrap_or(&saved.defaults)
+    }
+
+    async fn closed_target(
+        &self,
+        closed: PreparedBucket,
+        is_resumed: bool,
+        remarks: &mut Remarks<'_>,
+    ) -> Result<RestoreTarget, Error> {
         let PreparedBucket {
             description,
             remark,
-        } = create_target(client, bucket, name).await?;
-        let saved = bucket.properties.as_ref().unwrap_or(&bucket.defaults);
-        let overlap = overlap_warning(saved, &manifest.machines, &description, &client.layout());
-        let home = home_remark(client, bucket, &description);
+        } = closed;
+        let client = self.client;
+        let machines = &self.manifest.machines;
+        let overlap = overlap_warning(
+            self.saved_properties(),
+            machines,
+            &description,
+            &client.layout(),
+        );
+        let home = home_remark(client, self.saved, &description);
         for remark in [remark, overlap, home].into_iter().flatten() {
             remarks.push(remark);
         }
-        // Check the consistency again, in case another client created the bucket concurrently.
-        check_consistency(client, bucket, name).await?;
-        let crdts = CrdtRestorer::begin(client, manifest, &description, continues, now_ms)
-            .await
-            .map_err(Error::cluster(format!(
-                "failed to start restoring bucket '{name}'"
-            )))?;
-        if crdts.as_ref().is_some_and(|c| c.merges_until_ms <= now_ms) {
-            remarks.push(format!(
-                "no resumable restore found for bucket '{name}' (maximum age 23 hours); \
-                 existing keys are not merged"
-            ));
+        if let Some(restore) = &description.restore {
+            check_replaced_generation(client, &description.name, restore).await?;
         }
-        let keeps_siblings = description.kind == BucketKind::MultiValue.name()
-            && !description.consistency.is_linearizable();
-        Ok(RestoreTarget {
-            source: bucket.name.clone(),
-            name: name.to_owned(),
-            keys: bucket.keys,
-            keeps_siblings,
-            crdts,
-        })
+        let generation = description.generation;
+        Ok(self.target(&description, Access::Closed { generation }, is_resumed))
+    }
+
+    fn target(
+        &self,
+        description: &BucketDescription,
+        access: Access,
+        may_have_keys: bool,
+    ) -> RestoreTarget {
+        RestoreTarget {
+            source: self.saved.name.clone(),
+            name: description.name.clone(),
+            keys: self.saved.keys,
+            keeps_siblings: description.has_siblings(),
+            may_have_keys,
+            access,
+        }
     }
 }
 
-/// Creates the bucket `name` for a bucket of the backup, if necessary.
-async fn create_target(
+impl RestoreTarget {
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self.access, Access::Closed { .. })
+    }
+
+    /// Opens the bucket if the restore has closed it. Call this once it has all its keys.
+    pub(crate) async fn open(&self, client: &Client) -> Result<(), Error> {
+        let Access::Closed { generation } = self.access else {
+            return Ok(());
+        };
+        let name = &self.name;
+        set_restore_phase(client, name, generation, RestorePhase::Complete)
+            .await
+            .map_err(Error::cluster(format!("failed to open bucket '{name}'")))?;
+        Ok(())
+    }
+}
+
+/// Returns the flags of `quorate backup restore` that resume the restore of the bucket `name`.
+#[must_use]
+pub fn resume_flags(name: &str, source: &RestoreSource) -> String {
+    format!(
+        "--cluster {} --at {} {} --continue",
+        quote(&source.cluster),
+        format_timestamp(source.started_ms),
+        bucket_flags(&source.bucket, name)
+    )
+}
+
+/// Advances or confirms the restore that began `generation` of a bucket, with retries.
+///
+/// # Errors
+/// If a client request fails, or if the restore is past `phase`, or the bucket was dropped.
+pub async fn set_restore_phase(
+    client: &Client,
+    name: &str,
+    generation: u32,
+    phase: RestorePhase,
+) -> Result<BucketDescription, ClientError> {
+    let mut retries = RetryState::default();
+    loop {
+        let action = BucketAction::SetRestorePhase { generation, phase };
+        match client.bucket(name).manage(action).await {
+            Err(error) if retries.wait(&error).await => {}
+            result => return result,
+        }
+    }
+}
+
+/// Fails if a client wrote to the bucket between its emptiness check and its closing. The nodes
+/// retain such keys in the generation that the restore has replaced, where clients cannot see them.
+///
+/// If that generation is empty on all replicas, this drops it. Otherwise `quorate status` keeps
+/// reporting it.
+async fn check_replaced_generation(
+    client: &Client,
+    name: &str,
+    restore: &RestoreState,
+) -> Result<(), Error> {
+    let replaced = SupersededGenerations::name(name, restore.replaced_generation);
+    let bucket = client.bucket(&replaced);
+    let list = async |r| {
+        let options = Options {
+            r: Some(r),
+            ..Options::default()
+        };
+        bucket.keys().options(options).limit(1).await
+    };
+    let mut found = list(Quorum::All).await;
+    let has_all_replicas = found.is_ok();
+    if !has_all_replicas {
+        found = list(Quorum::Each).await;
+    }
+    match found {
+        Ok(keys) if keys.is_empty() => {}
+        Ok(_) => {
+            return Err(Error::Rejected(format!(
+                "clients wrote to bucket '{name}' while it was being closed, and their keys are \
+                 retained in '{replaced}'; export and drop that bucket, then rerun with --continue"
+            )));
+        }
+        // The generation is already dropped, or listing it needs the role `operator`.
+        Err(error)
+            if matches!(
+                error.rejection(),
+                Some(RejectionKind::BucketNotFound | RejectionKind::PermissionDenied)
+            ) => {}
+        Err(error) => {
+            return Err(Error::cluster(format!("failed to list '{replaced}'"))(
+                error,
+            ));
+        }
+    }
+    // An unused generation must stay, because a node that misses the restore may still write to it.
+    let was_used = describe(client, &replaced)
+        .await
+        .is_ok_and(|old| old.version > 0);
+    if has_all_replicas && was_used {
+        // Ignore a failure, which only leaves the note in `quorate status`.
+        let _ = bucket.manage(BucketAction::Drop).await;
+    }
+    Ok(())
+}
+
+/// Closes the `existing` bucket for a bucket of the backup, and creates it if necessary.
+async fn close_target(
     client: &Client,
     bucket: &BucketManifest,
-    name: &str,
+    existing: &BucketDescription,
+    source: RestoreSource,
 ) -> Result<PreparedBucket, Error> {
-    let failed = Error::cluster(format!("failed to create bucket '{name}'"));
-    let Some(properties) = &bucket.properties else {
-        return ensure_writable(client, name, &bucket.defaults)
-            .await
-            .map_err(failed);
-    };
-    match prepare_bucket(client, name, properties)
+    let name = &*existing.name;
+    let properties = bucket.properties.as_deref().unwrap_or_default();
+    let saved = bucket.properties.as_ref().unwrap_or(&bucket.defaults);
+    let verb = if existing.created { "close" } else { "create" };
+    match close_bucket(client, existing, source, properties, saved)
         .await
-        .map_err(failed)
+        .map_err(Error::cluster(format!("failed to {verb} bucket '{name}'")))
     {
         Err(error) if error.has_no_replicas() => {
             let remedy = missing_regions_hint(name, properties);
@@ -143,12 +359,8 @@ fn home_remark(
 }
 
 /// Rejects an existing bucket whose consistency differs from the backup's.
-async fn check_consistency(
-    client: &Client,
-    bucket: &BucketManifest,
-    name: &str,
-) -> Result<(), Error> {
-    let existing = describe_target(client, name).await?;
+fn check_consistency(existing: &BucketDescription, bucket: &BucketManifest) -> Result<(), Error> {
+    let name = &existing.name;
     let wanted = if bucket.properties.as_deref().is_some_and(is_linearizable) {
         Consistency::Linearizable
     } else {
@@ -162,10 +374,4 @@ async fn check_consistency(
          bucket or restore with --bucket '{}' --as NEW",
         existing.consistency, bucket.name
     )))
-}
-
-async fn describe_target(client: &Client, name: &str) -> Result<BucketDescription, Error> {
-    let context = format!("failed to describe bucket '{name}'");
-    let described = describe(client, name).await;
-    described.map_err(Error::cluster(context))
 }

@@ -8,7 +8,7 @@ use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, Change, Consistency, ExpirySpec, KeyContent,
     KeyResponse, KeyWrite, LiveValue, NewValue, Options, PropertyChanges, Quorum, Rejection,
-    Request, Response, Value, Write, decode_value, encode_value,
+    Request, Response, RestoreSource, Value, Write, decode_value, encode_value,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -340,9 +340,9 @@ pub async fn has_keys(client: &Client, name: &str) -> Result<bool, Error> {
     Ok(!first.is_empty())
 }
 
-/// Returns the action that recreates a backed-up or exported bucket. The bucket keeps its region
-/// list, even if some of the regions are missing from the cluster. It also rejoins its keyspace,
-/// even if the keyspace now has a different `n` or fewer regions.
+/// Returns the action that recreates an exported bucket. The bucket keeps its region list, even if
+/// some of the regions are missing from the cluster. It also rejoins its keyspace, even if the
+/// keyspace now has a different `n` or fewer regions.
 fn create_action(changes: PropertyChanges) -> BucketAction {
     if changes.regions.is_some() || changes.keyspace.is_some() {
         BucketAction::Restore(changes)
@@ -406,7 +406,29 @@ pub async fn create_bucket(
     name: &str,
     properties: &[(String, String)],
 ) -> Result<Option<String>, Error> {
-    Ok(prepare_bucket(client, name, properties).await?.remark)
+    let existing = describe(client, name).await?;
+    if existing.created {
+        return Ok(PreparedBucket::existing(existing, properties).remark);
+    }
+    let error = match create_missing(client, &existing, properties, create_action).await {
+        Ok((created, rejection)) => {
+            return Ok(Some(creation_remark(&created, properties, rejection)));
+        }
+        Err(error) => error,
+    };
+    // Read the bucket again, in case another client created it concurrently.
+    let existing = describe(client, name).await?;
+    if existing.created {
+        return Ok(PreparedBucket::existing(existing, properties).remark);
+    }
+    if !may_use_defaults(&existing, properties, &error) {
+        return Err(error);
+    }
+    let used = describe_differences(properties, &existing)
+        .unwrap_or_else(|| "default properties".to_owned());
+    Ok(Some(format!(
+        "failed to create bucket '{name}', using {used}: {error}"
+    )))
 }
 
 /// A bucket that a restore or an import has created or found.
@@ -417,15 +439,7 @@ pub(crate) struct PreparedBucket {
 }
 
 impl PreparedBucket {
-    fn created(description: BucketDescription, requested: &[(String, String)]) -> Self {
-        let remark = Some(creation_remark(&description, requested));
-        PreparedBucket {
-            description,
-            remark,
-        }
-    }
-
-    fn existing(description: BucketDescription, requested: &[(String, String)]) -> Self {
+    pub(crate) fn existing(description: BucketDescription, requested: &[(String, String)]) -> Self {
         let name = &description.name;
         let remark = describe_differences(requested, &description).map(|changes| {
             format!("bucket '{name}' has different properties in this cluster: {changes}")
@@ -437,68 +451,55 @@ impl PreparedBucket {
     }
 }
 
-/// Like [`create_bucket`], and also returns the resulting properties.
-pub(crate) async fn prepare_bucket(
+/// Closes the `existing` bucket for a restore. If it was not created yet, it gets `properties`, as
+/// in [`create_bucket`]. The remark compares it with `saved`, the properties of the backed-up
+/// bucket including the defaults of its cluster.
+pub(crate) async fn close_bucket(
     client: &Client,
-    name: &str,
+    existing: &BucketDescription,
+    source: RestoreSource,
     properties: &[(String, String)],
+    saved: &[(String, String)],
 ) -> Result<PreparedBucket, Error> {
-    let mut existing = describe(client, name).await?;
-    if !existing.created {
-        let defaults = existing.properties();
-        let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
-        // Always send the region list. Otherwise the bucket inherits its keyspace's list, which may
-        // include more regions.
-        let differing = properties
-            .iter()
-            .map(|(name, text)| (&**name, &**text))
-            .filter(|given| given.0 == "regions" || !is_default(given));
-        let changes = parse_properties(differing).map_err(internal::invalid_request)?;
-        match client.bucket(name).manage(create_action(changes)).await {
-            Ok(created) => return Ok(PreparedBucket::created(created, properties)),
-            Err(error) => {
-                // Read the bucket again, in case another client created it concurrently.
-                existing = describe(client, name).await?;
-                if !existing.created {
-                    let error = with_keyspace_hint(error, name, properties);
-                    return create_with_relaxed_properties(client, &existing, properties, error)
-                        .await;
-                }
-            }
-        }
+    let bucket = client.bucket(&existing.name);
+    let close = |changes| BucketAction::Close {
+        generation: existing.generation,
+        source: Box::new(source.clone()),
+        changes,
+    };
+    if existing.created {
+        let closed = bucket.manage(close(PropertyChanges::default())).await?;
+        return Ok(PreparedBucket::existing(closed, saved));
     }
-    Ok(PreparedBucket::existing(existing, properties))
-}
-
-/// Creates the bucket with default properties if it currently rejects writes, which happens after a
-/// drop or if automatic creation is disabled. Compares the bucket's properties with `defaults`, the
-/// default properties of the backed-up cluster.
-///
-/// # Errors
-/// If a client request fails.
-pub(crate) async fn ensure_writable(
-    client: &Client,
-    name: &str,
-    defaults: &[(String, String)],
-) -> Result<PreparedBucket, Error> {
-    let existing = describe(client, name).await?;
-    if existing.accepts_writes {
-        return Ok(PreparedBucket::existing(existing, defaults));
-    }
-    let prepared = prepare_bucket(client, name, &[]).await?;
-    if !prepared.description.created {
-        return Ok(prepared);
-    }
-    Ok(PreparedBucket::created(prepared.description, defaults))
+    let (description, rejection) = match create_missing(client, existing, properties, close).await {
+        Err(error) if may_use_defaults(existing, properties, &error) => (
+            bucket.manage(close(PropertyChanges::default())).await?,
+            Some(error),
+        ),
+        result => result?,
+    };
+    let remark = Some(creation_remark(&description, saved, rejection));
+    Ok(PreparedBucket {
+        description,
+        remark,
+    })
 }
 
 /// Returns a message that reports a bucket's creation, and how it differs from `properties`.
-fn creation_remark(created: &BucketDescription, properties: &[(String, String)]) -> String {
-    let name = &created.name;
-    match describe_differences(properties, created) {
-        Some(changes) => format!("created bucket '{name}' with {changes}"),
-        None => format!("created bucket '{name}'"),
+/// `rejection` is the reason why these could not be used.
+fn creation_remark(
+    created: &BucketDescription,
+    properties: &[(String, String)],
+    rejection: Option<Error>,
+) -> String {
+    let mut remark = format!("created bucket '{}'", created.name);
+    if let Some(changes) = describe_differences(properties, created) {
+        remark.push_str(&format!(" with {changes}"));
     }
+    if let Some(error) = rejection {
+        remark.push_str(&format!("; the original properties were rejected: {error}"));
+    }
+    remark
 }
 
 /// Whether these are the properties of a linearizable bucket.
@@ -539,61 +540,62 @@ fn relaxed_properties<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a
     attempts
 }
 
-/// Creates a bucket with relaxed properties after the cluster rejected the original ones.
-///
-/// If that fails too, falls back to an implicitly created bucket, provided that its kind matches.
-/// There is no fallback for a linearizable bucket, or for a bucket whose data must stay within a
-/// region list.
-async fn create_with_relaxed_properties(
+/// Whether the cluster has rejected a bucket's properties, or the client's right to set them.
+fn is_definite_rejection(error: &Error) -> bool {
+    matches!(
+        internal::rejection(error),
+        Some(Rejection::InvalidArgument(_) | Rejection::PermissionDenied(_))
+    )
+}
+
+/// Creates the `missing` bucket with `action`. If the cluster rejects the properties, relaxes them
+/// and also returns that rejection.
+async fn create_missing(
     client: &Client,
     missing: &BucketDescription,
     properties: &[(String, String)],
-    error: Error,
-) -> Result<PreparedBucket, Error> {
-    let is_definite_rejection = |error: &Error| {
-        matches!(
-            internal::rejection(error),
-            Some(Rejection::InvalidArgument(_) | Rejection::PermissionDenied(_))
-        )
-    };
-    if !is_definite_rejection(&error) {
-        return Err(error);
-    }
-    let name = &missing.name;
+    action: impl Fn(PropertyChanges) -> BucketAction,
+) -> Result<(BucketDescription, Option<Error>), Error> {
+    let bucket = client.bucket(&missing.name);
     let defaults = missing.properties();
     let is_default = |name: &str, text: &str| defaults.iter().any(|(n, t)| *n == name && t == text);
-    let given: Vec<_> = properties
+    let mut given: Vec<_> = properties
         .iter()
         .map(|(name, text)| (&**name, &**text))
-        .filter(|&(name, text)| !(QUORUMS.contains(&name) && is_default(name, text)))
         .collect();
+    // Always send the region list. Otherwise the bucket inherits its keyspace's list, which may
+    // include more regions.
+    let mut differing = given.clone();
+    differing.retain(|&(name, text)| name == "regions" || !is_default(name, text));
+    let changes = parse_properties(differing).map_err(internal::invalid_request)?;
+    let error = match bucket.manage(action(changes)).await {
+        Ok(created) => return Ok((created, None)),
+        Err(error) if is_definite_rejection(&error) => error,
+        Err(error) => return Err(with_keyspace_hint(error, &missing.name, properties)),
+    };
+    given.retain(|&(name, text)| !(QUORUMS.contains(&name) && is_default(name, text)));
     let mut last = None;
     for kept in relaxed_properties(&given) {
-        let changes = parse_properties(kept.iter().copied()).map_err(internal::invalid_request)?;
-        match client.bucket(name).manage(create_action(changes)).await {
-            Ok(created) => {
-                let text = creation_remark(&created, properties);
-                let remark = format!("{text}; the original properties were rejected: {error}");
-                return Ok(PreparedBucket {
-                    description: created,
-                    remark: Some(remark),
-                });
-            }
+        let changes = parse_properties(kept).map_err(internal::invalid_request)?;
+        match bucket.manage(action(changes)).await {
+            Ok(created) => return Ok((created, Some(error))),
             Err(rejection) if is_definite_rejection(&rejection) => last = Some(rejection),
             Err(rejection) => return Err(rejection),
         }
     }
-    let error = last.unwrap_or(error);
-    let has_kind = property(properties, "kind").is_none_or(|kind| kind == missing.kind);
-    if !has_kind || property(properties, "regions").is_some() || is_linearizable(properties) {
-        return Err(error);
-    }
-    let used = describe_differences(properties, missing)
-        .unwrap_or_else(|| "default properties".to_owned());
-    Ok(PreparedBucket {
-        description: missing.clone(),
-        remark: Some(format!(
-            "failed to create bucket '{name}', using {used}: {error}"
-        )),
-    })
+    Err(last.unwrap_or(error))
+}
+
+/// Whether the default properties of the `missing` bucket may replace the `properties` that the
+/// cluster has rejected with `error`. Their kind must match. They never suit a linearizable bucket,
+/// or one whose data must stay within a region list.
+fn may_use_defaults(
+    missing: &BucketDescription,
+    properties: &[(String, String)],
+    error: &Error,
+) -> bool {
+    is_definite_rejection(error)
+        && property(properties, "kind").is_none_or(|kind| kind == missing.kind)
+        && property(properties, "regions").is_none()
+        && !is_linearizable(properties)
 }

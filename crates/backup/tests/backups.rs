@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_access::{ACCESS_KEY, AccessTable, Grant, Role};
 use quorate_backup::{
-    BackupCatalog, Clock, CreateOptions, CreateSummary, Key, Manifest, Progress, PruneOptions,
+    BackupCatalog, CreateOptions, CreateSummary, Key, Manifest, Progress, PruneOptions,
     PruneSummary, Repository, RestoreOptions, RestoreSummary, StoredCrdt, change_crdt, create,
     prune, restore, verify,
 };
 use quorate_client::{Client, Kind, Quorum};
 use quorate_crdt::Value as TypedValue;
-use quorate_protocol::{CLUSTER_BUCKET, Options};
+use quorate_protocol::{BucketAction, CLUSTER_BUCKET, Options};
 use quorate_testing::Cluster;
 
 struct Destination {
@@ -175,29 +173,10 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
     assert_eq!(before.len(), 1506);
     assert_eq!(contents(&new, &BUCKETS).await, before);
 
-    // The buckets are no longer empty. Only an interrupted restore may continue.
+    // The buckets are no longer empty.
     let again = RestoreOptions::default();
     let rejected = destination.restore_latest(&new, &again).await;
     assert!(rejected.left_out.keys().eq(BUCKETS), "{rejected:?}");
-    new.bucket("carts").delete("ada").await.unwrap();
-    new.bucket("plain").put("key-7", "newer").await.unwrap();
-    new.bucket("likes").counter("page").add(5).await.unwrap();
-    let continued = RestoreOptions {
-        continues: true,
-        ..RestoreOptions::default()
-    };
-    destination.restore_latest(&new, &continued).await;
-    let newer = new.bucket("plain").get("key-7").await.unwrap().unwrap();
-    assert_eq!(newer.siblings.len(), 2, "it is not overwritten");
-    let likes = new.bucket("likes").counter("page").get().await.unwrap();
-    assert_eq!(likes, 46, "nor are counters reset");
-    new.bucket("plain")
-        .put("key-7", "value 7")
-        .context(newer.context)
-        .await
-        .unwrap();
-    new.bucket("likes").counter("page").add(-5).await.unwrap();
-    assert_eq!(contents(&new, &BUCKETS).await, before);
 
     // One bucket, beside the live ones.
     let beside = RestoreOptions {
@@ -210,173 +189,47 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
     assert_eq!(copy["likes-of-monday/page"], "41 until None");
 }
 
-/// Changes a value of each kind. Each name stands for a client, which also adds this amount.
-async fn change_crdts(client: &Client, name: &str, amount: i64) {
-    let ensure = async |bucket, kind| client.ensure_bucket(bucket).kind(kind).await.unwrap();
-    let likes = ensure("likes", Kind::Counter).await;
-    likes.counter("page").add(amount).await.unwrap();
-    let tags = ensure("tags", Kind::Set).await;
-    tags.set("photo").add(name).await.unwrap();
-    let ada = ensure("people", Kind::Map).await.map("ada");
-    ada.counter("visits").add(amount).await.unwrap();
-    ada.register("editor").set(name).await.unwrap();
-    ada.register(name).set("was here").await.unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_merges_with_the_crdts_that_clients_change() {
-    let old = Cluster::start(1);
-    let expected = Cluster::start(1);
-    let old = old.client();
-    let expected = expected.client();
-    change_crdts(&old, "backup", 41).await;
-    change_crdts(&expected, "backup", 41).await;
-    change_crdts(&expected, "client", 5).await;
-    let buckets = ["likes", "people", "tags"];
-    let expected = contents(&expected, &buckets).await;
-    // At the limited rate, these values delay the CRDTs by a second or more.
-    for bucket in ["a", "b", "c", "zy", "zz"] {
-        old.bucket(bucket).put("k", vec![0; 1 << 20]).await.unwrap();
-    }
-    let destination = Destination::new();
-    let backup = destination.back_up(&old).await.manifest;
-    let slow = |continues| RestoreOptions {
-        continues,
-        bytes_per_second: Some(1 << 20),
-        ..RestoreOptions::default()
-    };
-    let continued = RestoreOptions {
-        continues: true,
-        ..RestoreOptions::default()
-    };
-    for is_interrupted in [false, true] {
-        let new_cluster = Cluster::start(3);
-        let new = new_cluster.client();
-        let progress = Progress::default();
-        let start = |options| {
-            Box::pin(restore(
-                &new,
-                &destination.repository,
-                &backup,
-                options,
-                &progress,
-            ))
-        };
-        let has_key = async |bucket: &str| {
-            while !matches!(new.bucket(bucket).keys().await.as_deref(), Ok([_])) {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        let first = slow(false);
-        let second = slow(true);
-        let mut running = start(&first);
-        tokio::select! {
-            restored = &mut running => panic!("it was too fast: {restored:?}"),
-            () = has_key("a") => {}
-        }
-        change_crdts(&new, "client", 5).await;
-        if is_interrupted {
-            drop(running);
-            // The second run merges the CRDTs, and is interrupted, too.
-            tokio::select! {
-                restored = start(&second) => drop(restored.unwrap()),
-                () = has_key("zy") => {}
-            }
-            running = start(&continued);
-        }
-        assert_eq!(running.await.unwrap().rejected_count, 0);
-        assert_eq!(contents(&new, &buckets).await, expected);
-    }
-
-    // These values contain the backup already, although no restore has written them.
-    let before = contents(&old, &buckets).await;
-    let restored = destination.restore_latest(&old, &continued).await;
-    assert_eq!(contents(&old, &buckets).await, before);
-    let remarks = restored.remarks.join("\n");
-    assert!(
-        remarks.contains("no resumable restore found for bucket 'likes'"),
-        "{remarks}"
-    );
-}
-
-/// The clock of this machine, plus this many milliseconds.
-#[derive(Debug, Default)]
-struct OffsetClock(AtomicU64);
-
-impl Clock for OffsetClock {
-    fn now_ms(&self) -> u64 {
-        self.elapsed().as_millis() as u64 + self.0.load(Ordering::Relaxed)
-    }
-
-    fn elapsed(&self) -> Duration {
-        UNIX_EPOCH.elapsed().unwrap()
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn overlapping_restores_count_a_total_once() {
+async fn a_restore_that_is_continued_after_a_repair_replaces_older_values() {
     let old = Cluster::start(1);
     let new = Cluster::start(1);
     let old = old.client();
     let new = new.client();
-    change_crdts(&old, "backup", 41).await;
-    for bucket in ["a", "b", "c"] {
-        old.bucket(bucket).put("k", vec![0; 1 << 20]).await.unwrap();
-    }
-    let mut to = Destination::new();
-    let clock = Arc::<OffsetClock>::default();
-    to.repository = to.repository.with_clock(clock.clone());
-    let backup = to.back_up(&old).await.manifest;
-    let progress = Progress::default();
-    let mut slow = RestoreOptions::default();
-    let mut likes = RestoreOptions::default();
-    slow.bytes_per_second.replace(1 << 20);
-    let only = BTreeMap::from([("likes".to_owned(), "likes".to_owned())]);
-    likes.buckets.replace(only);
-    let late = Cluster::start(1);
-    for (new, is_late) in [(new, false), (late.client(), true)] {
-        let mut running = pin!(restore(&new, &to.repository, &backup, &slow, &progress));
-        tokio::select! {
-            restored = &mut running => panic!("it was too fast: {restored:?}"),
-            () = async {
-                while !matches!(new.bucket("a").keys().await.as_deref(), Ok([_])) {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            } => {}
-        }
-        assert_eq!(to.restore_latest(&new, &likes).await.keys, 1);
-        if is_late {
-            clock.0.store(23 * 3_600_000, Ordering::Relaxed);
-        }
-        let restored = running.await.unwrap();
-        assert_eq!(restored.rejected_count, u64::from(is_late), "{restored:?}");
-        let remarks = restored.remarks.join("\n");
-        assert_eq!(remarks.contains("23-hour limit"), is_late, "{remarks}");
-        let found = contents(&new, &["likes"]).await;
-        assert_eq!(found["likes/page"], "41 until None");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_is_continued_after_a_repair_merges_counters() {
-    let old = Cluster::start(1);
-    let new = Cluster::start(1);
-    let old = old.client();
-    let new = new.client();
-    change_crdts(&old, "backup", 41).await;
+    let people = old.ensure_bucket("people").kind(Kind::Map).await.unwrap();
+    let carts = old.ensure_bucket("carts").await.unwrap();
     let destination = Destination::new();
-    let mut options = RestoreOptions::default();
-    destination.back_up(&old).await;
-    let file = destination.files().into_keys().next().unwrap();
+    let mut earlier_files = BTreeMap::new();
+    for name in ["older", "newer"] {
+        people.map("ada").counter("visits").add(1).await.unwrap();
+        people.map("ada").register("name").set(name).await.unwrap();
+        carts.put("ada", name).await.unwrap();
+        earlier_files = destination.files();
+        destination.back_up(&old).await;
+    }
+    let mut files = destination.files().into_keys();
+    let file = files
+        .find(|file| !earlier_files.contains_key(file))
+        .unwrap();
     let intact = std::fs::read(&file).unwrap();
     std::fs::write(&file, vec![0; intact.len()]).unwrap();
-    assert_eq!(destination.restore_latest(&new, &options).await.keys, 0);
-    change_crdts(&new, "client", 5).await;
+    let mut options = RestoreOptions::default();
+    let damaged = destination.restore_latest(&new, &options).await;
+    assert_eq!(damaged.keys, 2, "{damaged:?}");
+    assert_eq!(damaged.closed, ["carts", "people"]);
+
     std::fs::write(&file, intact).unwrap();
     options.continues = true;
-    destination.restore_latest(&new, &options).await;
-    let found = contents(&new, &["likes"]).await;
-    assert_eq!(found["likes/page"], "46 until None");
+    assert!(
+        destination
+            .restore_latest(&new, &options)
+            .await
+            .is_complete()
+    );
+    let buckets = ["carts", "people"];
+    assert_eq!(
+        contents(&new, &buckets).await,
+        contents(&old, &buckets).await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -694,13 +547,27 @@ async fn a_restore_begins_at_once_and_keeps_to_its_rate() {
     tokio::select! {
         restored = restoring => panic!("it was too fast: {restored:?}"),
         () = async {
-            while new.bucket("b").keys().await.unwrap().is_empty() {
+            while restored_keys(&new).await == 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         } => {}
         () = tokio::time::sleep(Duration::from_secs(30)) => panic!("nothing is restored"),
     }
-    assert_eq!(new.bucket("b").keys().await.unwrap().len(), 1);
+    assert_eq!(restored_keys(&new).await, 1);
+}
+
+/// Counts the keys of the bucket `b` if it is closed.
+async fn restored_keys(client: &Client) -> usize {
+    let bucket = client.bucket("b");
+    let options = Options {
+        closed_generation: Some(bucket.manage(BucketAction::Show).await.unwrap().generation),
+        ..Options::default()
+    };
+    bucket
+        .keys()
+        .options(options)
+        .await
+        .map_or(0, |keys| keys.len())
 }
 
 #[tokio::test(flavor = "multi_thread")]

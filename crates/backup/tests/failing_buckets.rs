@@ -1,10 +1,10 @@
-//! A bucket that cannot be backed up or restored does not affect the others, and a restore
-//! reports or retries the keys that conflict with client writes.
+//! A bucket that cannot be backed up or restored does not affect the others, and a restore retries
+//! or reports what fails.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
@@ -444,7 +444,6 @@ async fn credentials_come_from_the_latest_backup_that_has_them() {
     let failing = without(&old, &[CLUSTER_BUCKET]);
     let options = RestoreOptions {
         credentials: true,
-        continues: true,
         ..RestoreOptions::default()
     };
     let first = to.back_up(&failing).await;
@@ -552,65 +551,7 @@ async fn a_restore_creates_a_dropped_bucket_but_fails_one_that_is_dropped_meanwh
     assert!(restored.left_out.keys().eq(["dropped"]), "{restored:?}");
     assert!(restored.left_out["dropped"].contains("--continue"));
     assert_eq!(restored.keys, 3);
-    assert!(!new.bucket("z").properties().await.unwrap().is_created());
-}
-
-/// A client that runs `race` before each of its writes to bucket `b`, with the attempt number.
-fn racing(client: &Client, race: impl AsyncFn(u32) + Send + Sync + 'static) -> Client {
-    let attempts = AtomicU32::new(0);
-    proxy(client, move |request| {
-        if matches!(request, Request::Write(write) if write.keys[0].bucket == "b") {
-            let race = race(attempts.fetch_add(1, Ordering::Relaxed));
-            tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(race));
-        }
-        None
-    })
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_keeps_a_register_after_repeated_conflicts() {
-    let old = Cluster::start(1);
-    let new = Cluster::start(1);
-    let old = old.client();
-    let new = new.client();
-    let to = Destination::new();
-    let source = old.ensure_bucket("b").kind(Kind::Map).await.unwrap();
-    source.map("k").register("by").set("backup").await.unwrap();
-    let backup = to.back_up(&old).await;
-    let bucket = new.bucket("b");
-    let client = racing(&new, async move |attempt| {
-        let field = if attempt < 3 { "other" } else { "by" };
-        bucket.map("k").register(field).set("client").await.unwrap();
-    });
-    let restored = to.restore(&client, &backup).await;
-    assert!(restored.is_complete(), "{restored:?}");
-    let found = new.bucket("b").get_crdt("k").await.unwrap().unwrap();
-    let json = found.typed().to_json().to_string();
-    assert_eq!(json.matches("client").count(), 2, "{json}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_keeps_the_expiry_of_a_value_created_after_its_read() {
-    let old = Cluster::start(1);
-    let new = Cluster::start(1);
-    let old = old.client();
-    let new = new.client();
-    let to = Destination::new();
-    let source = old.ensure_bucket("b").kind(Kind::Counter).await.unwrap();
-    source.counter("k").add(41).await.unwrap();
-    let backup = to.back_up(&old).await;
-    let bucket = new.bucket("b");
-    let client = racing(&new, async move |attempt| {
-        if attempt == 0 {
-            let hour = Duration::from_secs(3600);
-            bucket.counter("k").add(5).ttl(hour).await.unwrap();
-        }
-    });
-    let restored = to.restore(&client, &backup).await;
-    assert!(restored.is_complete(), "{restored:?}");
-    let found = new.bucket("b").get_crdt("k").await.unwrap().unwrap();
-    assert_eq!(found.typed(), &quorate_crdt::Value::Counter(46));
-    assert!(found.expires_ms.is_some());
+    assert_eq!(restored.closed, ["dropped"]);
 }
 
 #[tokio::test]
@@ -640,25 +581,6 @@ async fn a_restore_retries_a_write_with_an_unknown_outcome() {
             assert_eq!(new.bucket("b").counter("k").get().await.unwrap(), 41);
         }
     }
-}
-
-#[tokio::test]
-async fn a_continued_restore_rejects_the_totals_that_it_cannot_merge() {
-    let cluster = Cluster::start(1);
-    let client = cluster.client();
-    let to = Destination::new();
-    let bucket = client.ensure_bucket("b").kind(Kind::Counter).await.unwrap();
-    bucket.counter("same").add(41).await.unwrap();
-    bucket.counter("differs").add(41).await.unwrap();
-    let backup = to.back_up(&client).await;
-    bucket.counter("differs").add(-36).await.unwrap();
-    let options = RestoreOptions {
-        continues: true,
-        ..RestoreOptions::default()
-    };
-    let restored = to.restore_with(&client, &backup, &options).await;
-    assert_eq!((restored.present, restored.rejected_count), (1, 1));
-    assert_eq!(bucket.counter("differs").get().await.unwrap(), 5);
 }
 
 #[tokio::test]

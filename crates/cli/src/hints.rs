@@ -39,6 +39,7 @@ fn rejection_hint(rejection: &Rejection) -> Option<String> {
             "see `quorate keyspace list`".to_owned()
         }
         Rejection::NotFound(MissingResource::Generation(_)) => "see `quorate status`".to_owned(),
+        Rejection::BucketClosed(_) => "see `quorate bucket show`".to_owned(),
         Rejection::BucketMismatch(mismatch) => mismatch_hint(mismatch),
         Rejection::ChangeBlocked(change) => blocker_hint(&change.blocker),
         _ => return None,

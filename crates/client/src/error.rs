@@ -33,6 +33,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// | `Config`, `Credentials`, `Socket` | no | no | Fix the configuration |
 /// | `Unreachable` | if a node may come back | no | Retry, or fix the reported cause |
 /// | `Rejected`: `Unavailable`, `SessionNotSatisfied` | yes | no | Retry |
+/// | `Rejected`: `BucketClosed` | yes | no | Retry when the restore is complete |
 /// | `Rejected`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
 /// | `Rejected`: `BucketNotFound` | no | no | Check the name, or create it with `ensure_bucket` |
 /// | `Rejected`: `LimitExceeded` | no | no | Split the value across several keys |
@@ -432,6 +433,7 @@ mod tests {
             Rejection::NoReplicas(text()),
             Rejection::blocked(ChangeBlocker::StaleLayout, text()),
             Rejection::NodeRemoved,
+            Rejection::BucketClosed(text()),
             unknown_rejection(false),
             unknown_rejection(true),
         ]

@@ -14,6 +14,8 @@ pub enum RejectionKind {
     /// The bucket does not exist, or the request needs an explicitly created one. A missing key is
     /// not an error.
     BucketNotFound,
+    /// The bucket is closed until its restore from a backup is complete.
+    BucketClosed,
     /// Another resource does not exist, such as a keyspace.
     NotFound,
     /// The write would grow a stored value beyond a limit, such as the number of items in a set.
@@ -48,6 +50,7 @@ impl RejectionKind {
             Rejection::Conflict(_) => RejectionKind::Conflict,
             Rejection::ChangeBlocked(_) if reason.is_conflict() => RejectionKind::Conflict,
             Rejection::NotFound(_) => RejectionKind::NotFound,
+            Rejection::BucketClosed(_) => RejectionKind::BucketClosed,
             Rejection::LimitExceeded(_) => RejectionKind::LimitExceeded,
             Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
                 RejectionKind::TooManySiblings
@@ -88,7 +91,9 @@ impl RejectionKind {
     pub(crate) fn is_retryable(self) -> bool {
         matches!(
             self,
-            RejectionKind::Unavailable | RejectionKind::SessionNotSatisfied
+            RejectionKind::Unavailable
+                | RejectionKind::SessionNotSatisfied
+                | RejectionKind::BucketClosed
         )
     }
 }

@@ -42,6 +42,7 @@ impl MockNode {
             version: 1,
             created: true,
             accepts_writes: true,
+            restore: None,
             kind: if is_set { "set" } else { "multi-value" }.to_owned(),
             n: 1,
             regions: None,

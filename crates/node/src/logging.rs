@@ -141,6 +141,7 @@ impl From<&Rejection> for Cause {
             | Rejection::NodeRemoved
             | Rejection::LayoutMismatch { .. }
             | Rejection::BucketChanged(_)
+            | Rejection::BucketClosed(_)
             | Rejection::SessionNotSatisfied => Cause::expected(rejection.to_string()),
             // The remaining messages may quote the request.
             Rejection::Malformed(_) | Rejection::BadContext(_) | Rejection::InvalidArgument(_) => {

@@ -319,12 +319,15 @@ impl Watcher {
         token: RequestToken,
         response: Response,
     ) -> Result<(), WatchError> {
-        use Rejection::{InvalidArgument, Malformed, NoReplicas, PermissionDenied, TooLarge};
+        use Rejection::{
+            BucketClosed, InvalidArgument, Malformed, NoReplicas, PermissionDenied, TooLarge,
+        };
         if let Response::Rejected(
             rejection @ (Malformed(_)
             | PermissionDenied(_)
             | InvalidArgument(_)
             | NoReplicas(_)
+            | BucketClosed(_)
             | TooLarge { .. }),
         ) = response
         {

@@ -67,8 +67,8 @@ pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
     BucketRequest, CLUSTER_BUCKET, Consistency, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,
     PROPERTIES, Properties, PropertyChanges, PropertyUpdates, REGIONS_MAX, RESERVED_PREFIX,
-    SIBLINGS_SETTING_MAX, SupersededGenerations, UpdateStamp, is_redis_database,
-    matches_bucket_pattern, unset_property_text,
+    RestorePhase, RestoreSource, RestoreState, SIBLINGS_SETTING_MAX, SupersededGenerations,
+    UpdateStamp, is_redis_database, matches_bucket_pattern, unset_property_text,
 };
 pub use bucket_group::{BucketGroup, BucketQuorums};
 pub use capacity::HostCapacity;

@@ -56,6 +56,10 @@ pub struct Options {
     /// Whether a get or listing treats a missing bucket as empty, instead of being rejected with
     /// "bucket not found". Watches, backups and Redis clients need this to outlast a drop.
     pub allow_missing_bucket: bool,
+    /// For the requests of a restore: the generation that it has
+    /// [closed](crate::BucketAction::Close). The request is rejected unless the bucket is closed in
+    /// this generation. It requires the role `buckets`.
+    pub closed_generation: Option<u32>,
 }
 
 impl Options {

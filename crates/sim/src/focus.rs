@@ -42,6 +42,8 @@ pub enum TargetScenario {
     BucketCuts,
     /// The puts of deleted keys reach a replica between the rescans of a listing.
     LatePuts,
+    /// A node misses that a restore has closed or opened a bucket (decision 34).
+    ClosedBuckets,
     /// Operation ids expire while a replica that has counted them is cut off (decision 65).
     ExpiredIds,
     /// The ids of duplicated increments fill a counter's budget (decision 65).
@@ -103,6 +105,7 @@ impl TargetScenario {
             TargetScenario::WrongRegion
             | TargetScenario::BucketCuts
             | TargetScenario::LatePuts
+            | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls => FaultModel::none(),
             // Lose merges, so that a write often misses the previous one, and timestamps decide.
@@ -178,6 +181,7 @@ impl TargetScenario {
             TargetScenario::ExpiredIds
             | TargetScenario::BucketCuts
             | TargetScenario::LatePuts
+            | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls
             | TargetScenario::WrongClock => OperationMix::default(),

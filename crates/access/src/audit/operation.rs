@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use quorate_protocol::{
     Action, ApplyLayoutRequest, BucketAction, CLUSTER_BUCKET, KeyWrite, PropertyChanges,
-    RESERVED_PREFIX, Request,
+    RESERVED_PREFIX, Request, RestorePhase,
 };
 use serde_json::{Value as Json, json};
 
@@ -131,6 +131,11 @@ impl Operation {
             BucketAction::Set(changes) => Self::new("bucket.set").with_changes(changes),
             BucketAction::Update(changes) => Self::new("bucket.update").with_changes(changes),
             BucketAction::AutoCreateDatabase => Self::new("bucket.create"),
+            BucketAction::Close { changes, .. } => Self::new("bucket.close").with_changes(changes),
+            BucketAction::SetRestorePhase { phase, .. } => Self::new(match phase {
+                RestorePhase::Closed => "bucket.close",
+                RestorePhase::Abandoned | RestorePhase::Complete => "bucket.open",
+            }),
             BucketAction::Drop => Self::new("bucket.drop"),
             BucketAction::Clear => Self::new("bucket.clear"),
         }

@@ -1,19 +1,20 @@
-//! Round trips of backup and restore, with oversized values and concurrent writers.
+//! Round trips of backup and restore, with oversized values and interruptions.
 
 mod examples;
+mod missing_keys;
 mod randomized;
+mod resuming;
 
-use std::sync::{Arc, Mutex, mpsc};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use quorate_backup::{
-    Clock, CreateOptions, Key, Manifest, Progress, Repository, RestoreOptions, RestoreSummary,
+    CreateOptions, Error, Key, Manifest, Progress, Repository, RestoreOptions, RestoreSummary,
     create, restore,
 };
 use quorate_client::Client;
+use quorate_protocol::{BucketAction, Options};
 use quorate_testing::Cluster;
 use tempfile::TempDir;
-use tokio::sync::oneshot;
 
 /// Unoptimised nodes take seconds for a large collection.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -34,65 +35,68 @@ async fn back_up(client: &Client, repository: &Repository) -> Manifest {
     created.await.unwrap().manifest
 }
 
-/// A clock that blocks a restore after it has created its buckets, before it writes any key.
-#[derive(Debug)]
-struct PausingClock {
-    progress: Progress,
-    pause: Mutex<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>,
-}
-
-impl Clock for PausingClock {
-    fn now_ms(&self) -> u64 {
-        if self.progress.keys_expected().is_some()
-            && let Some((paused, resumed)) = self.pause.lock().unwrap().take()
-        {
-            paused.send(()).unwrap();
-            resumed.recv().unwrap();
-        }
-        self.elapsed().as_millis() as u64
-    }
-
-    fn elapsed(&self) -> Duration {
-        UNIX_EPOCH.elapsed().unwrap()
+fn resuming() -> RestoreOptions {
+    RestoreOptions {
+        continues: true,
+        ..RestoreOptions::default()
     }
 }
 
-/// Restores a backup completely. `before` runs before the first key is written, and `during` races
-/// with the writes.
-async fn restore_online(
-    cluster: &Cluster,
+struct Backup {
+    _dir: TempDir,
     repository: Repository,
-    backup: Manifest,
-    before: impl Future<Output = ()>,
-    during: impl Future<Output = ()>,
-) -> RestoreSummary {
-    let (pause, paused) = oneshot::channel();
-    let (resume, resumed) = mpsc::channel();
-    let clock = Arc::new(PausingClock {
-        progress: Progress::default(),
-        pause: Mutex::new(Some((pause, resumed))),
-    });
-    let repository = repository.with_clock(clock.clone());
-    let client = client_of(cluster);
-    let running = tokio::task::spawn_blocking(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        let options = RestoreOptions::default();
-        runtime.block_on(restore(
-            &client,
-            &repository,
-            &backup,
-            &options,
-            &clock.progress,
-        ))
-    });
-    paused.await.unwrap();
-    before.await;
-    resume.send(()).unwrap();
-    during.await;
-    let summary = running.await.unwrap().unwrap();
-    assert!(summary.is_complete(), "{summary:?}");
-    summary
+    manifest: Manifest,
+}
+
+impl Backup {
+    async fn create(client: &Client) -> Backup {
+        let (_dir, repository) = repository();
+        let manifest = back_up(client, &repository).await;
+        Backup {
+            _dir,
+            repository,
+            manifest,
+        }
+    }
+
+    async fn restore(
+        &self,
+        client: &Client,
+        options: &RestoreOptions,
+    ) -> Result<RestoreSummary, Error> {
+        let progress = Progress::default();
+        restore(client, &self.repository, &self.manifest, options, &progress).await
+    }
+
+    /// Starts a restore, and drops it once it has stored the first key of the bucket `b`.
+    async fn interrupt_after_first_key(&self, client: &Client) {
+        // At this rate, each further key takes seconds.
+        let slow = RestoreOptions {
+            bytes_per_second: Some(1),
+            ..RestoreOptions::default()
+        };
+        let bucket = client.bucket("b");
+        let first_key = async {
+            loop {
+                let closed = bucket.manage(BucketAction::Show).await.unwrap();
+                let options = Options {
+                    closed_generation: Some(closed.generation),
+                    ..Options::default()
+                };
+                if bucket
+                    .keys()
+                    .options(options)
+                    .await
+                    .is_ok_and(|keys| !keys.is_empty())
+                {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            restored = self.restore(client, &slow) => panic!("it was too fast: {restored:?}"),
+            found = tokio::time::timeout(TIMEOUT, first_key) => found.expect("a restored key"),
+        }
+    }
 }

@@ -1,8 +1,7 @@
 //! Random buckets of every kind and consistency.
 //!
-//! The source cluster is the oracle: after the backup, it gets the same client writes as the target
-//! gets during the restore. Both must then have the same contents. Set `QUORATE_SEED` to try
-//! another seed.
+//! The restore is interrupted and resumed. Then some keys are deleted and brought back. Each time,
+//! the target must have the contents of the source. Set `QUORATE_SEED` to try another seed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +20,8 @@ use quorate_testing::Cluster;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::{back_up, client_of, repository, restore_online};
+use crate::missing_keys::missing_only;
+use crate::{Backup, back_up, client_of, repository, resuming};
 
 const BUCKET: &str = "b";
 const SMALL_KEYS: usize = 24;
@@ -77,8 +77,7 @@ impl Workload {
                         },
                         lifetime: Some(lifetime),
                     });
-                    self.write(client, key, Action::Put(values.collect()), true)
-                        .await;
+                    self.write(client, key, Action::Put(values.collect())).await;
                     continue;
                 }
                 Kind::Counter if shape.writes == 1 => {
@@ -104,7 +103,7 @@ impl Workload {
                 lifetime: Some(lifetime),
                 ..Change::default()
             };
-            self.write(client, key, Action::Change(change), true).await;
+            self.write(client, key, Action::Change(change)).await;
         }
     }
 
@@ -121,37 +120,11 @@ impl Workload {
         (format!("f{id}_{kind}"), operation)
     }
 
-    /// The write of a concurrent client. Only one that precedes the restore assigns a register.
-    async fn client_write(&self, client: &Client, key: &str, is_early: bool) {
-        let text = "client".to_owned();
-        let operation = match self.kind {
-            Kind::MultiValue | Kind::Lww => {
-                return self
-                    .write(client, key, Action::put(Value::new(text)), is_early)
-                    .await;
-            }
-            Kind::Counter => Operation::Increment(7),
-            Kind::Set => add([text]),
-            Kind::Map if is_early => update([("f0_register".to_owned(), Operation::Assign(text))]),
-            Kind::Map => update([("f1_counter".to_owned(), Operation::Increment(7))]),
-            _ => Operation::Redis(KeyCommand::parse("SET client").unwrap()),
-        };
-        // The oracle applies early writes to oversized values.
-        let allow_oversized = is_early && self.kind != Kind::Redis;
-        self.write(
-            client,
-            key,
-            Action::change(operation.encode()),
-            allow_oversized,
-        )
-        .await;
-    }
-
-    async fn write(&self, client: &Client, key: &str, action: Action, allow_oversized: bool) {
+    async fn write(&self, client: &Client, key: &str, action: Action) {
         let mut write = Write::one(KeyWrite::new(BUCKET, key, action));
         write.keys[0].context = self.has_siblings().then(Bytes::new);
         write.options.w = Some(Quorum::Majority);
-        write.options.allow_oversized = allow_oversized;
+        write.options.allow_oversized = true;
         client.call(Request::Write(write), None).await.unwrap();
     }
 }
@@ -200,8 +173,14 @@ async fn contents(client: &Client) -> BTreeMap<String, BackupPayload> {
     let mut contents = BTreeMap::new();
     while let Some(page) = pages.next(client, None).await.unwrap() {
         for mut entry in page {
-            if let BackupPayload::Values(values) = &mut entry.content {
-                values.sort_by(|a, b| a.value.data.cmp(&b.value.data));
+            match &mut entry.content {
+                BackupPayload::Values(values) => {
+                    values.sort_by(|a, b| a.value.data.cmp(&b.value.data))
+                }
+                // A value that replaces a deleted one may expire a few milliseconds later.
+                BackupPayload::Crdt(stored) => {
+                    stored.expires_ms = stored.expires_ms.map(|ms| ms - ms % 100);
+                }
             }
             contents.insert(entry.key, entry.content);
         }
@@ -241,28 +220,28 @@ async fn round_trip(kind: Kind, consistency: Consistency, is_oversized: bool) {
     if is_oversized {
         shapes.extend(workload.oversized_shapes());
     }
-    let merges = workload.has_siblings() || matches!(kind, Kind::Counter | Kind::Set | Kind::Map);
     let expiry = UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(86_400);
     let (_dir, repository) = repository();
-    let mut early = Vec::new();
-    let mut racing = Vec::new();
     // In half of the runs, the restored backup is incremental.
     let first_backup_at = workload.rng.random_range(0..2 * SMALL_KEYS);
     for (index, shape) in shapes.iter().enumerate() {
         let key = index.to_string();
-        let mut lifetime = ExpirySpec::Unlimited;
-        match workload.rng.random_range(0..4) {
-            0 if index < SMALL_KEYS || merges => early.push(key.clone()),
-            1 if index < SMALL_KEYS => racing.push(key.clone()),
-            2 => {}
-            _ => lifetime = ExpirySpec::Until(expiry.as_millis() as u64),
-        }
+        let lifetime = if workload.rng.random_bool(0.25) {
+            ExpirySpec::Until(expiry.as_secs() * 1_000)
+        } else {
+            ExpirySpec::Unlimited
+        };
         workload.fill(&source, &key, *shape, lifetime).await;
         if index == first_backup_at {
             back_up(&source, &repository).await;
         }
     }
-    let backup = back_up(&source, &repository).await;
+    let manifest = back_up(&source, &repository).await;
+    let backup = Backup {
+        _dir,
+        repository,
+        manifest,
+    };
     let backed_up = contents(&source).await;
     assert_eq!(backed_up.len(), shapes.len());
     if workload.has_siblings() {
@@ -276,24 +255,29 @@ async fn round_trip(kind: Kind, consistency: Consistency, is_oversized: bool) {
 
     let new = Cluster::start(workload.rng.random_range(2..=4));
     let target = client_of(&new);
-    let write_all = async |client: &Client, keys: &[String], is_early| {
-        for key in keys {
-            workload.client_write(client, key, is_early).await;
-        }
-    };
-    let before = write_all(&target, &early, true);
-    let during = write_all(&target, &racing, false);
-    Box::pin(restore_online(&new, repository, backup, before, during)).await;
-    write_all(&source, &early, true).await;
-    write_all(&source, &racing, false).await;
+    Box::pin(backup.interrupt_after_first_key(&target)).await;
+    let resumed = backup.restore(&target, &resuming()).await.unwrap();
+    assert!(resumed.is_complete(), "{resumed:?}");
+    assert_contents(&target, &backed_up).await;
 
-    let expected = contents(&source).await;
-    let found = contents(&target).await;
+    let deleted = ["1", "10", "11"];
+    for key in deleted {
+        target.bucket(BUCKET).delete(key).await.unwrap();
+    }
+    let restored = backup
+        .restore(&target, &missing_only(&[], &["1"]))
+        .await
+        .unwrap();
+    assert_eq!(restored.keys, deleted.len() as u64, "{restored:?}");
+    assert_contents(&target, &backed_up).await;
+}
+
+async fn assert_contents(client: &Client, expected: &BTreeMap<String, BackupPayload>) {
+    let found = contents(client).await;
     assert!(found.keys().eq(expected.keys()));
     for (key, content) in &found {
-        let may_lose_race = !merges && consistency == Consistency::Eventual && racing.contains(key);
         assert!(
-            *content == expected[key] || (may_lose_race && *content == backed_up[key]),
+            *content == expected[key],
             "key {key}: found {:.500}, expected {:.500}",
             format!("{content:?}"),
             format!("{:?}", expected[key]),

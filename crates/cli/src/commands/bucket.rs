@@ -1,11 +1,12 @@
 //! `quorate bucket`
 
 use clap::{Args, Subcommand};
+use quorate_backup::{resume_flags, set_restore_phase};
 use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Rejection, unset_property_text,
+    Rejection, RestorePhase, unset_property_text,
 };
 use quorate_ring::{Layout, Replication, is_user_keyspace_name};
 use serde_json::json;
@@ -52,6 +53,10 @@ enum BucketCommand {
     ///
     /// The name can be reused immediately. The old data never reappears.
     Drop(DropArgs),
+    /// Abandon a bucket's incomplete restore, and open the bucket to clients
+    ///
+    /// The bucket keeps the keys that were restored so far. Its restore can no longer be resumed.
+    Open(ShowArgs),
 }
 
 #[derive(Args)]
@@ -282,6 +287,13 @@ impl BucketArgs {
                 print_bucket_list(&buckets, format)
             }
             BucketCommand::Drop(command) => command.run(format),
+            BucketCommand::Open(ShowArgs { bucket, cluster }) => {
+                let bucket = runtime::block_on(async {
+                    let client = cluster.connect().await?;
+                    abandon_restore(&client, &bucket).await
+                })?;
+                print_bucket(&bucket, format)
+            }
         }
     }
 }
@@ -303,6 +315,35 @@ impl DropArgs {
             Format::Json => output::json(&BucketDocument::from(&bucket)),
             Format::Table => Ok(()),
         }
+    }
+}
+
+/// Opens a bucket whose restore is incomplete. A repetition confirms the opening with a quorum, in
+/// case its outcome was unknown.
+async fn abandon_restore(client: &Client, name: &str) -> Result<BucketDescription, Failure> {
+    let bucket = describe_existing(client, name).await?;
+    let Some(restore) = &bucket.restore else {
+        return Err(Failure::new(format!(
+            "bucket '{name}' is not closed; see `quorate bucket list`"
+        )));
+    };
+    let phase = restore.phase.max(RestorePhase::Abandoned);
+    let opened = set_restore_phase(client, name, bucket.generation, phase).await;
+    opened.map_err(bucket_failure)
+}
+
+/// Reports a closed bucket, with the ways to end its restore.
+fn remark_if_closed(bucket: &BucketDescription) {
+    if let Some(restore) = &bucket.restore
+        && bucket.is_closed()
+    {
+        output::remark(&format!(
+            "bucket '{}' is closed to clients until its restore is complete; if that was \
+             interrupted, run `quorate backup restore --from LOCATION {}`, or give it up with \
+             `quorate bucket open` or `quorate bucket drop`",
+            bucket.name,
+            resume_flags(&bucket.name, &restore.source)
+        ));
     }
 }
 
@@ -400,7 +441,11 @@ fn print_bucket(bucket: &BucketDescription, format: Format) -> Result<(), Failur
         table.add_row(["regions", "all"]);
     }
     table.add_row(["home", bucket.home.as_deref().unwrap_or("-")]);
+    if bucket.is_closed() {
+        table.add_row(["closed", "true"]);
+    }
     output::lines(&table.trim_fmt())?;
+    remark_if_closed(bucket);
     if !bucket.accepts_writes {
         output::remark(
             "bucket must be created before it accepts writes; run `quorate bucket create`",
@@ -440,5 +485,7 @@ fn print_bucket_list(buckets: &[BucketDescription], format: Format) -> Result<()
             },
         }));
     }
-    output::lines(&table.trim_fmt())
+    output::lines(&table.trim_fmt())?;
+    buckets.iter().for_each(remark_if_closed);
+    Ok(())
 }

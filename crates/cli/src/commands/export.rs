@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_backup::{Paginator, RetryState, ScanEntry};
 use quorate_client::{Client, Error};
-use quorate_protocol::{BucketAction, BucketDescription, ListRequest, Options};
+use quorate_protocol::{
+    BucketAction, BucketDescription, ListRequest, Options, Rejection, with_hint,
+};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -139,8 +141,8 @@ impl ExportArgs {
         )))
     }
 
-    /// Fetches a bucket's properties, with retries. Fails if the bucket was never created and has
-    /// no keys.
+    /// Fetches a bucket's properties, with retries. Fails if the bucket is closed, or was never
+    /// created and has no keys.
     async fn describe_bucket(
         &self,
         client: &Client,
@@ -167,6 +169,10 @@ impl ExportArgs {
         let mut retries = RetryState::default();
         loop {
             match describe().await {
+                Ok(Some(bucket)) if bucket.is_closed() => {
+                    let closed = Rejection::BucketClosed(bucket.name);
+                    return Err(Failure::new(with_hint(&closed, closed.default_hint())));
+                }
                 Ok(Some(bucket)) => return Ok(bucket),
                 Ok(None) => {
                     return Err(Failure::NotFound(format!("bucket not found: '{name}'")));

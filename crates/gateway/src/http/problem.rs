@@ -89,6 +89,7 @@ kinds! {
     LockNotHeld: CONFLICT, "lock-not-held", "Lock not held";
     NotFound: NOT_FOUND, "not-found", "Not found";
     BucketChanged: SERVICE_UNAVAILABLE, "bucket-changed", "Bucket changed concurrently", retry 1;
+    BucketClosed: SERVICE_UNAVAILABLE, "bucket-closed", "Bucket closed for a restore", retry 5;
     DiskFull: INSUFFICIENT_STORAGE, "disk-full", "Disk nearly full", retry 30;
     HintsFull: SERVICE_UNAVAILABLE, "hints-full", "Hint storage full", retry 30;
     SessionNotSatisfied: SERVICE_UNAVAILABLE, "session-not-satisfied",
@@ -288,6 +289,7 @@ impl From<Rejection> for Problem {
             Rejection::LimitExceeded(_) => problem(ProblemKind::LimitExceeded),
             Rejection::NotFound(_) => problem(ProblemKind::NotFound),
             Rejection::BucketChanged(_) => problem(ProblemKind::BucketChanged),
+            Rejection::BucketClosed(_) => problem(ProblemKind::BucketClosed),
             Rejection::DiskFull { .. } => problem(ProblemKind::DiskFull),
             Rejection::HintsFull { .. } => problem(ProblemKind::HintsFull),
             Rejection::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),

@@ -303,8 +303,14 @@ impl NodeContext {
             });
             if let Some(change) = live {
                 let key = String::from_utf8_lossy(&change.key);
-                let bucket = self.buckets.bucket_name(change.bucket);
-                gets.extend(bucket.map(|bucket| Get::new(bucket, key, Options::default())));
+                let Some(bucket) = self.buckets.bucket_name(change.bucket) else {
+                    continue;
+                };
+                let options = Options {
+                    closed_generation: self.buckets.resolve(bucket).1.closed_generation,
+                    ..Options::default()
+                };
+                gets.push(Get::new(bucket, key, options));
             } else {
                 let truncated = AcceptorRow {
                     promised: row.promised,

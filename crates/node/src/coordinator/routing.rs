@@ -96,6 +96,9 @@ impl Coordinator {
             return self.start_keyless_request(cx, request_cx, &header, request);
         };
         let target = cx.target(bucket, key);
+        if let Some(options) = request.options() {
+            cx.buckets.check_access(bucket, &target.policy, options)?;
+        }
         target.policy.placement.check_readable(bucket)?;
         let operations = decode_request_operations(&request)?;
         let session = match &header.session {
@@ -144,7 +147,12 @@ impl Coordinator {
                 cx.respond(request_cx.reply_to, buckets);
                 Ok(())
             }
-            Request::List(list) => self.begin_list(cx, request_cx, list, None),
+            Request::List(list) => {
+                let (_, policy) = cx.buckets.resolve(&list.bucket);
+                cx.buckets
+                    .check_access(&list.bucket, &policy, &list.options)?;
+                self.begin_list(cx, request_cx, list, None)
+            }
             Request::Repair(repair) => self.begin_repair(cx, request_cx, repair),
             Request::Write(_)
             | Request::Get(_)

@@ -17,6 +17,7 @@ mod budgets;
 mod catch_up;
 mod clock_correction;
 mod clocks;
+mod closed_buckets;
 mod conditions;
 mod corrupt_metadata;
 mod corruption;

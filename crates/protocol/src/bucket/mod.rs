@@ -12,6 +12,7 @@
 
 mod consistency;
 mod parse;
+mod restore;
 mod superseded;
 mod table;
 mod updates;
@@ -28,6 +29,7 @@ use crate::ids::BucketId;
 use crate::quorum::Quorum;
 
 pub use consistency::Consistency;
+pub use restore::{RestorePhase, RestoreSource, RestoreState};
 pub use superseded::SupersededGenerations;
 pub use table::{
     BucketDescription, PROPERTIES, Properties, PropertyChanges, PropertyUpdates,
@@ -211,6 +213,8 @@ pub struct BucketEntry {
     pub is_explicit: bool,
     /// The updates of `properties` since the creation.
     pub updates: PropertyUpdates,
+    /// The restore that began this generation, if any. Requires feature level 2.
+    pub restore: Option<Box<RestoreState>>,
 }
 
 impl BucketEntry {
@@ -226,6 +230,7 @@ impl BucketEntry {
             superseded: None,
             is_explicit: false,
             updates: PropertyUpdates::default(),
+            restore: None,
         }
     }
 
@@ -382,6 +387,10 @@ pub struct BucketDocument<'a> {
     sloppy: bool,
     /// Whether write conditions are enforced per region instead of cluster-wide.
     local_conditions: bool,
+    /// `true` while the bucket is closed to clients, because its restore from a backup is
+    /// incomplete. Absent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    closed: Option<bool>,
 }
 
 #[derive(Debug)]
@@ -422,6 +431,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             keyspace_id: _,
             home,
             accepts_writes: _,
+            restore: _,
         } = bucket;
         BucketDocument {
             name,
@@ -444,6 +454,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             max_siblings: bucket.has_siblings().then_some(*max_siblings),
             sloppy: *sloppy,
             local_conditions: *local_conditions,
+            closed: bucket.is_closed().then_some(true),
         }
     }
 }
@@ -466,16 +477,41 @@ pub enum BucketAction {
     /// Drop all data of the bucket, and keep its properties. Rejected if the bucket was not
     /// created.
     Clear,
-    /// Like `Create`, for a bucket from a backup or an export. The cluster may lack some of its
-    /// regions, but not all.
+    /// Like `Create`, for a bucket from an export. The cluster may lack some of its regions, but
+    /// not all.
     Restore(PropertyChanges),
     /// Create a [Redis database](is_redis_database) automatically, for its first write. It never
     /// overrides an explicit creation. Rejected if the bucket exists, or does not
     /// [accept writes](BucketDescription::accepts_writes).
     AutoCreateDatabase,
+    /// Begin a restore in a new generation that is closed to clients. Rejected if the bucket has
+    /// keys or is closed. Requires feature level 2.
+    Close {
+        /// The generation for which `changes` were chosen. Rejected if the bucket has another.
+        generation: u32,
+        /// The origin of the keys.
+        source: Box<RestoreSource>,
+        /// The properties. A missing bucket is created as by `Restore`.
+        changes: PropertyChanges,
+    },
+    /// Advance the restore that began `generation`, or confirm its phase with a quorum. Rejected if
+    /// the restore is past `phase`, or if the bucket has another generation.
+    SetRestorePhase {
+        /// The generation that `Close` began.
+        generation: u32,
+        /// The new phase. All but [`RestorePhase::Closed`] open the bucket.
+        phase: RestorePhase,
+    },
 }
 
 impl BucketAction {
+    /// Whether the action recreates a bucket from a backup or an export, whose replication may not
+    /// fit this cluster.
+    #[must_use]
+    pub fn recreates_bucket(&self) -> bool {
+        matches!(self, BucketAction::Restore(_) | BucketAction::Close { .. })
+    }
+
     /// Whether the action drops all data of the bucket.
     #[must_use]
     pub fn drops_data(&self) -> bool {

@@ -63,16 +63,19 @@ impl BucketEntry {
         self.superseded.as_ref().map_or(&[], |all| &all.used)
     }
 
-    /// Whether two entries of a bucket have the same generation, version and current properties.
+    /// Whether two entries of a bucket have the same generation, version, current properties and
+    /// restore state.
     #[must_use]
     pub fn is_same_version(&self, other: &BucketEntry) -> bool {
         (self.generation, self.version) == (other.generation, other.version)
             && self.current_properties() == other.current_properties()
+            && self.restore == other.restore
     }
 
     /// Merges two entries of a bucket. The greater entry wins. The result retains every earlier
     /// generation that neither entry has dropped, and is explicit if either entry is. If both
     /// entries stem from the same creation, their updates merge per property, even across a clear.
+    /// Within a generation, the later restore phase wins.
     ///
     /// If the entries stem from different creations, the loser's updates are discarded. This is
     /// not associative, because a later version or a clear of the loser can still win.
@@ -93,7 +96,12 @@ impl BucketEntry {
         }
         let mut used = BTreeMap::from_iter(all);
         used.retain(|generation, _| kept.contains(generation));
+        let mut restore = &winner.restore;
+        if loser.generation == winner.generation {
+            restore = restore.max(&loser.restore);
+        }
         BucketEntry {
+            restore: restore.clone(),
             superseded: (!kept.is_empty()).then(|| SupersededGenerations {
                 dropped_before,
                 used: used.into_iter().collect(),

@@ -5,7 +5,7 @@ use quorate_ring::{KeyspaceId, MAX_REPLICATION_FACTOR, is_user_keyspace_name};
 use serde::{Deserialize, Serialize};
 
 use super::updates::{Register, UpdateStamp, assign, assign_ttl, mutable_properties};
-use super::{BucketKind, Consistency, SIBLINGS_SETTING_MAX, parse};
+use super::{BucketKind, Consistency, RestoreState, SIBLINGS_SETTING_MAX, parse};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::expiry::{ExpirySpec, format_ttl};
@@ -184,6 +184,8 @@ properties! {
             /// Whether the bucket accepts writes. If not, writes fail with "bucket not found" until
             /// a client creates it explicitly.
             pub accepts_writes: bool,
+            /// The restore that began this generation, if any.
+            pub restore: Option<Box<RestoreState>>,
         }
     ]
 }

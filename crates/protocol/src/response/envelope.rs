@@ -46,10 +46,11 @@ pub(crate) fn serialize<S: Serializer>(
     if let Rejection::Unknown(envelope) = rejection {
         return envelope.serialize(serializer);
     }
+    let needs_message = matches!(rejection, Rejection::BucketClosed(_));
     let envelope = RejectionEnvelope {
         encoded: codec::to_bytes(rejection),
         may_succeed_elsewhere: rejection.may_succeed_elsewhere(),
-        message: None,
+        message: needs_message.then(|| rejection.to_string()),
     };
     envelope.serialize(serializer)
 }

@@ -450,6 +450,9 @@ pub enum Rejection {
     NodeRemoved,
     /// The write would grow a stored value beyond a limit, such as the number of items in a set.
     LimitExceeded(String),
+    /// The bucket with this name is closed to clients until its restore is complete. Another node
+    /// may already know that it is open.
+    BucketClosed(String),
     /// A rejection from a later version, which this version cannot decode.
     #[serde(skip)]
     #[cfg_attr(test, proptest(skip))]
@@ -521,6 +524,7 @@ impl Rejection {
                 "retry later or on another node"
             }
             Rejection::NodeRemoved => "connect to another node",
+            Rejection::BucketClosed(_) => "retry when the restore is complete",
             Rejection::DiskFull { .. } => DISK_FULL_HINT,
             Rejection::HintsFull { .. } => "restart the unreachable node",
             Rejection::ClockSkew(_) => "check NTP",
@@ -585,6 +589,7 @@ impl Rejection {
                 | Rejection::Corrupt(_)
                 | Rejection::Recovering(_)
                 | Rejection::BucketChanged(_)
+                | Rejection::BucketClosed(_)
                 | Rejection::DiskFull { .. }
                 | Rejection::HintsFull { .. }
                 | Rejection::ReadFailed(_)
@@ -663,6 +668,9 @@ impl fmt::Display for Rejection {
                 "bucket '{}' was dropped or created concurrently; {not_applied}",
                 entry.name
             ),
+            Rejection::BucketClosed(name) => {
+                write!(f, "bucket closed: '{name}' is being restored from a backup")
+            }
             Rejection::DiskFull { free, needed } => {
                 write!(f, "disk nearly full: {free} bytes free, {needed} required")
             }

@@ -1,8 +1,8 @@
 //! Bucket tables converge in any merge order.
 
 use quorate_protocol::{
-    BucketEntry, BucketKind, Properties, PropertyChanges, PropertyUpdates, Quorum,
-    SupersededGenerations, UpdateStamp,
+    BucketEntry, BucketKind, Properties, PropertyChanges, PropertyUpdates, Quorum, RestorePhase,
+    RestoreSource, RestoreState, SupersededGenerations, UpdateStamp,
 };
 
 /// Entries of one name after first writes, creations, updates, flushes and drops.
@@ -43,7 +43,40 @@ fn entries() -> Vec<BucketEntry> {
     for (version, r, w) in [(2, one, None), (2, all, one), (3, None, all)] {
         entries.push(updated_entry(version, r, w));
     }
+    entries.push(restored_entry(0, RestorePhase::Closed));
+    entries.push(restored_entry(1, RestorePhase::Abandoned));
+    entries.push(restored_entry(1, RestorePhase::Complete));
+    entries.push(restored_entry(2, RestorePhase::Closed));
     entries
+}
+
+fn restored_entry(version: u64, phase: RestorePhase) -> BucketEntry {
+    let source = RestoreSource {
+        cluster: "43994492".to_owned(),
+        started_ms: 1,
+        bucket: "redis-0".to_owned(),
+    };
+    BucketEntry {
+        generation: 2_500,
+        version,
+        properties: Some(Properties::default()),
+        restore: Some(Box::new(RestoreState {
+            phase,
+            source,
+            replaced_generation: 0,
+        })),
+        ..BucketEntry::implicit("redis-0")
+    }
+}
+
+#[test]
+fn a_later_version_does_not_close_an_open_generation() {
+    let open = restored_entry(1, RestorePhase::Abandoned);
+    assert!(
+        !open
+            .join(&restored_entry(2, RestorePhase::Closed))
+            .is_closed()
+    );
 }
 
 fn updated_entry(version: u64, r: Option<Quorum>, w: Option<Quorum>) -> BucketEntry {

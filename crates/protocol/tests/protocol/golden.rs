@@ -112,6 +112,15 @@ fn what_nodes_store_may_get_new_fields() {
     let entry = BucketEntry {
         generation: 7,
         superseded: Some(superseded),
+        restore: Some(Box::new(RestoreState {
+            phase: RestorePhase::Closed,
+            source: RestoreSource {
+                cluster: "43994492".to_owned(),
+                started_ms: 1,
+                bucket: "cart".to_owned(),
+            },
+            replaced_generation: 0,
+        })),
         ..BucketEntry::implicit("cart")
     };
     let longer = with_new_field(&entry.encode());
@@ -189,7 +198,8 @@ variants! {
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify
         Revocations Revoke Top;
     Action: Put Delete Change Expire Lock;
-    BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
+    BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase Close
+        SetRestorePhase;
     Response: Keys Described QuorumTimeout Rejected Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations
         MergedBuckets Top;
@@ -198,7 +208,7 @@ variants! {
         Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge Unknown
         ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockSkew
-        Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved LimitExceeded;
+        Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved LimitExceeded BucketClosed;
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping
         Consensus;
     Phase: Prepare Accept;

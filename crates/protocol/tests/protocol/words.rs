@@ -140,6 +140,8 @@ fn temporary_rejections_are_distinguished_from_permanent_ones() {
         "hints-full",
         "read-failed",
         "clock-off",
+        "bucket-closed",
+        "bucket-changed-by-restore",
         "node-removed",
     ];
     assert_eq!(

@@ -348,7 +348,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 44] = [
+    pub const ALL: [Profile; 45] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -390,6 +390,7 @@ impl Profile {
         Profile::focused(TargetScenario::BucketUpdates),
         Profile::focused(TargetScenario::BucketCuts),
         Profile::focused(TargetScenario::LatePuts),
+        Profile::focused(TargetScenario::ClosedBuckets),
         Profile::focused(TargetScenario::ExpiredIds),
         Profile::focused(TargetScenario::Duplicates),
         Profile::focused(TargetScenario::MissedFirstTtls),
@@ -453,6 +454,11 @@ impl Profile {
                 name: "late-puts",
                 nodes: (4, 4),
                 partitions: 1,
+                ..small
+            },
+            TargetScenario::ClosedBuckets => Profile {
+                name: "closed-buckets",
+                nodes: (3, 6),
                 ..small
             },
             TargetScenario::ExpiredIds => Profile {

@@ -43,6 +43,11 @@ pub enum Mutant {
     ListOwnBuckets,
     /// The bucket listing of a backup never warns of missing nodes (against decision 34).
     HideMissingTables,
+    /// A node that learns of a restore from other nodes does not learn that its bucket is closed
+    /// (against decision 34).
+    LearnBucketAsOpen,
+    /// A node that has missed a bucket's opening lets the restore resume (against decision 34).
+    ResumeWithoutQuorum,
     /// Conditional writes take effect even if their conditions do not hold.
     IgnoreConditions,
     /// A listing queries only one replica per partition, regardless of `r`.
@@ -353,6 +358,9 @@ impl Mutant {
             | Mutant::ListOwnBuckets
             | Mutant::HideMissingTables => Profile::focused(TargetScenario::BucketCuts),
             Mutant::ShowUnconfirmedKeys => Profile::focused(TargetScenario::LatePuts),
+            Mutant::LearnBucketAsOpen | Mutant::ResumeWithoutQuorum => {
+                Profile::focused(TargetScenario::ClosedBuckets)
+            }
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

@@ -27,6 +27,7 @@ use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
 use crate::workloads::bucket_cuts::BucketCutWorkload;
 use crate::workloads::bucket_updates::BucketUpdateWorkload;
+use crate::workloads::closed_buckets::ClosedBucketWorkload;
 use crate::workloads::collections::CollectionWorkload;
 use crate::workloads::combinations::Fuzzer;
 use crate::workloads::contenders::ContentionWorkload;
@@ -80,6 +81,8 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         actors.add_workload(LinearizableWorkload::new(linearizable_rng));
     } else if profile.focus == Some(TargetScenario::LatePuts) {
         actors.add_workload(LatePutWorkload::new(seed));
+    } else if profile.focus == Some(TargetScenario::ClosedBuckets) {
+        actors.add_workload(ClosedBucketWorkload::new(seed));
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {

@@ -6,6 +6,7 @@
 
 pub(crate) mod bucket_cuts;
 pub(crate) mod bucket_updates;
+pub(crate) mod closed_buckets;
 pub(crate) mod collections;
 pub(crate) mod combinations;
 pub(crate) mod contenders;

@@ -359,6 +359,14 @@ fn bucket_changes_and_listings_survive_cut_links() {
 
 #[test]
 #[ignore = "slow"]
+fn restores_exclude_clients_although_nodes_miss_them() {
+    let profile = Profile::focused(TargetScenario::ClosedBuckets);
+    let sometimes = ["closed bucket learned late", "resumption at a stale node"];
+    hold((0..4).map(|seed| (seed, profile.clone())), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
 fn invariants_hold_with_updates() {
     let sometimes = ["other version", "upgrade", "too old for its cluster"];
     // In seed 83, a node of the old version hears of the new level.

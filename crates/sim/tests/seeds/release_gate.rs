@@ -41,6 +41,8 @@ test_mutants! {
     ForwardProposedDrops
     ListOwnBuckets
     HideMissingTables
+    LearnBucketAsOpen
+    ResumeWithoutQuorum
     IgnoreConditions
     ListOne
     ShowUnconfirmedKeys

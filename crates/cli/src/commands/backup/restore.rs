@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use clap::Args;
-use quorate_backup::{Progress, RestoreOptions, bucket_flags};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use quorate_backup::{KeySelection, Progress, RestoreOptions, RestoreSummary, bucket_flags};
 use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
@@ -18,11 +19,15 @@ use crate::runtime;
 
 /// Restore a backup into this cluster
 ///
-/// The target cluster may have any number of nodes. Non-empty buckets are skipped; use --bucket and
-/// --as to restore them under another name. A bucket is also skipped if it exists with a different
-/// consistency, cannot be created or written, or is missing from a partial backup. The remaining
-/// buckets are still restored, but the exit code is 1.
+/// The target cluster may have any number of nodes. Each bucket is closed to clients until it has
+/// all its keys. Non-empty buckets are skipped; use --bucket and --as to restore them under another
+/// name. A bucket is also skipped if it exists with a different consistency, cannot be created or
+/// written, or is missing from a partial backup. The remaining buckets are still restored, but the
+/// exit code is 1.
+///
+/// To bring deleted keys back into a live bucket, use --missing-only.
 #[derive(Args)]
+#[command(group(ArgGroup::new("selection").multiple(true).requires("missing_only")))]
 pub(super) struct RestoreArgs {
     /// Backup location
     #[arg(long, value_name = "LOCATION")]
@@ -49,9 +54,41 @@ pub(super) struct RestoreArgs {
     )]
     new_name: Option<String>,
 
-    /// Resume an interrupted restore without overwriting existing values
-    #[arg(long = "continue", overrides_with = "continues")]
+    /// Resume an interrupted restore of the same backup. Buckets that are open again are not
+    /// changed
+    #[arg(
+        long = "continue",
+        overrides_with = "continues",
+        conflicts_with = "selection"
+    )]
     continues: bool,
+
+    /// Keep the bucket open, and restore only the selected keys that are absent on all primaries.
+    /// Existing keys are reported and left unchanged
+    #[arg(
+        long,
+        requires_all = ["buckets", "selection"],
+        conflicts_with_all = ["continues", "credentials"]
+    )]
+    missing_only: bool,
+
+    /// With --missing-only, a key to restore (repeatable)
+    #[arg(
+        long = "only-key",
+        value_name = "KEY",
+        group = "selection",
+        value_parser = NonEmptyStringValueParser::new()
+    )]
+    keys: Vec<String>,
+
+    /// With --missing-only, restore the keys with this prefix (repeatable)
+    #[arg(
+        long = "prefix",
+        value_name = "PREFIX",
+        group = "selection",
+        value_parser = NonEmptyStringValueParser::new()
+    )]
+    prefixes: Vec<String>,
 
     /// Also restore client credentials from the latest backup, keeping existing ones. Tokens
     /// revoked after that backup become valid again. The exit code is 1 if the backup has no
@@ -104,6 +141,10 @@ impl RestoreArgs {
         let mut options = RestoreOptions {
             buckets: Some(buckets).filter(|buckets| !buckets.is_empty()),
             continues: self.continues,
+            missing_only: self.missing_only.then(|| KeySelection {
+                keys: self.keys.iter().cloned().collect(),
+                prefixes: self.prefixes.iter().cloned().collect(),
+            }),
             credentials: self.credentials,
             history: None,
             bytes_per_second: rate_limit(self.bytes_per_second),
@@ -126,11 +167,13 @@ impl RestoreArgs {
                 Box::pin(restore),
             )
             .await;
-            if restored.is_err() && (progress.keys() > 0 || progress.keys_expected().is_some()) {
+            let has_begun = progress.keys() > 0 || progress.keys_expected().is_some();
+            if restored.is_err() && has_begun && !self.missing_only {
                 let cluster = history.short_cluster();
                 let flags = self.resume_flags();
                 remark(&format!(
-                    "to resume, rerun with: --at {time} --cluster {cluster} {flags}"
+                    "the buckets stay closed to clients; to resume, rerun with: --at {time} \
+                     --cluster {cluster} {flags}"
                 ));
             }
             let restored = restored?;
@@ -169,12 +212,27 @@ impl RestoreArgs {
         for rejected in &restored.rejected {
             remark(&format!("not restored: {rejected}"));
         }
+        print_unrestored_keys(&restored);
+        for bucket in &restored.closed {
+            remark(&format!(
+                "bucket '{bucket}' is incomplete and stays closed to clients; rerun with \
+                 --continue, or accept its state with `quorate bucket open {}`",
+                output::shell_word(bucket)
+            ));
+        }
+        let existing: Vec<_> = restored
+            .existing
+            .iter()
+            .map(|(bucket, key)| json!({ "bucket": bucket, "key": key }))
+            .collect();
         let seconds = started.elapsed().as_secs_f64();
         match format {
             Format::Json => output::json(&json!({
                 "time": format_timestamp(manifest.started_ms),
                 "keys": restored.keys,
                 "present": restored.present,
+                "existing": existing,
+                "closed": restored.closed,
                 "expired": restored.expired,
                 "lost": restored.lost,
                 "rejected": restored.rejected_count,
@@ -194,5 +252,31 @@ impl RestoreArgs {
             ))?,
         }
         Failure::reported_unless(restored.is_complete())
+    }
+}
+
+/// Reports the keys and prefixes that `--missing-only` has selected, but not restored.
+fn print_unrestored_keys(restored: &RestoreSummary) {
+    for (bucket, key) in &restored.existing {
+        let key = output::escape(key);
+        remark(&format!(
+            "key '{key}' exists in bucket '{bucket}'; left unchanged"
+        ));
+    }
+    let unlisted = restored.present - restored.existing.len() as u64;
+    if !restored.existing.is_empty() && unlisted > 0 {
+        remark(&format!("{unlisted} more existing keys are not listed"));
+    }
+    let keys = restored.unmatched.keys.iter().map(|key| ("key", key));
+    let prefixes = restored
+        .unmatched
+        .prefixes
+        .iter()
+        .map(|prefix| ("prefix", prefix));
+    for (noun, text) in keys.chain(prefixes) {
+        let text = output::escape(text);
+        remark(&format!(
+            "{noun} '{text}' not found in this backup; select an earlier one with --at"
+        ));
     }
 }

@@ -277,6 +277,7 @@ pub(crate) mod tests {
             version: 1,
             created: true,
             accepts_writes: true,
+            restore: None,
             kind: "multi-value".to_owned(),
             n: named.keyspace.n,
             regions: None,

@@ -362,6 +362,7 @@ impl State {
                 version: 1,
                 created: true,
                 accepts_writes: true,
+                restore: None,
                 kind: BucketKind::MultiValue.to_string(),
                 n: 3,
                 regions: None,

@@ -61,6 +61,12 @@ async fn every_rejection_has_its_status() {
         ),
         (Rejection::Overloaded, 503, "overloaded", json!({})),
         (Rejection::Draining, 503, "draining", json!({})),
+        (
+            Rejection::BucketClosed("b".to_owned()),
+            503,
+            "bucket-closed",
+            json!({}),
+        ),
         (Rejection::NodeRemoved, 503, "node-removed", json!({})),
         (
             Rejection::blocked(ChangeBlocker::FeatureLevel, why()),

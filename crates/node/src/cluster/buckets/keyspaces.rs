@@ -203,6 +203,9 @@ impl BucketCatalog {
     pub(crate) fn not_empty_error(&self, proposed: &BucketEntry) -> Rejection {
         let name = &proposed.name;
         let facts = format!("bucket '{name}' is not empty");
+        if proposed.is_closed() {
+            return Rejection::Conflict(format!("{facts}; restore it under another name"));
+        }
         if is_database_name(name) {
             return Rejection::Conflict(format!(
                 "{facts}: conflicts with a {DATABASE_KIND} database name; use another name"
@@ -292,7 +295,7 @@ fn join_named_keyspace(
     // A restore accepts a keyspace whose replication has changed since the backup, unless the
     // keyspace has gained a region.
     let mut allowed_regions = None;
-    if matches!(action, BucketAction::Restore(_)) {
+    if action.recreates_bucket() {
         selector.n = None;
         allowed_regions = selector.regions.take().flatten();
     }

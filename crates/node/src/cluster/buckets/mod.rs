@@ -37,6 +37,7 @@ mod groups;
 mod keyspaces;
 mod proposals;
 mod quotas;
+mod restores;
 mod superseded;
 
 use std::cmp::Ordering;
@@ -82,6 +83,8 @@ pub(crate) struct BucketPolicy {
     pub(crate) is_in_use: bool,
     /// Whether the bucket exists, or a write may create it.
     pub(crate) accepts_writes: bool,
+    /// The bucket's generation if it is closed to clients, and otherwise `None`. See [`restores`].
+    pub(crate) closed_generation: Option<u32>,
     /// The rule for storing related keys in the same partition.
     pub(crate) grouping: KeyGrouping,
     /// Whether write conditions are enforced per region instead of cluster-wide.
@@ -215,6 +218,7 @@ impl BucketCatalog {
                 ttl_ms: None,
                 is_in_use: false,
                 accepts_writes: accepts_writes(&entry, &config.defaults),
+                closed_generation: None,
                 grouping: KeyGrouping::None,
                 local_conditions: false,
             }))
@@ -335,7 +339,8 @@ impl BucketCatalog {
 
     /// Returns the local entry if it makes the proposed one obsolete. There are four cases:
     /// - The proposer does not know that the bucket was created explicitly.
-    /// - The proposal would create a bucket that already exists on this node.
+    /// - The proposal would create a bucket that already exists on this node. A restore may replace
+    ///   the generation that it has found empty.
     /// - The proposal would begin a generation, and this node already knows that one or a later
     ///   one.
     /// - The proposal is not newer than the local entry, which may have been acknowledged to a
@@ -349,7 +354,11 @@ impl BucketCatalog {
         // An automatically created bucket does not conflict with an explicit creation, which
         // supersedes it.
         let exists = current.properties.is_some() && current.is_explicit == proposed.is_explicit;
-        if creates && exists && current.generation >= proposed.dropped_before() {
+        let first_conflicting = match &proposed.restore {
+            Some(restore) => restore.replaced_generation + 1,
+            None => proposed.dropped_before(),
+        };
+        if creates && exists && current.generation >= first_conflicting {
             return Some(current);
         }
         if !current.is_same_version(proposed)
@@ -529,6 +538,7 @@ impl BucketCatalog {
             version: entry.version,
             created: entry.is_created(),
             accepts_writes: accepts_writes(entry, &self.defaults),
+            restore: entry.restore.clone(),
             kind: properties.kind.name().to_owned(),
             keyspace: self.keyspace_name(&keyspace),
             keyspace_id: keyspace.id(),
@@ -627,6 +637,7 @@ impl BucketCatalog {
             ttl_ms: properties.ttl_ms,
             is_in_use: entry.is_in_use(),
             accepts_writes: accepts_writes(&entry, &self.defaults),
+            closed_generation: entry.is_closed().then_some(entry.generation),
             grouping: KeyGrouping::new(properties.kind.name(), properties.group_by.as_deref()),
             local_conditions: has_local_conditions(&properties),
         };

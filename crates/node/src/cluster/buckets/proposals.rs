@@ -10,7 +10,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{Keyspace, NodeId};
 
-use super::{BucketCatalog, Proposal, accepts_writes, not_found, superseded};
+use super::{BucketCatalog, Proposal, accepts_writes, not_found, restores, superseded};
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
@@ -38,9 +38,10 @@ impl BucketCatalog {
         // An auto-created Redis database counts as created for updates and clears. It does not for
         // an explicit creation, which is allowed as for any other implicit bucket.
         let is_created = match action {
-            BucketAction::Create(_) | BucketAction::Restore(_) | BucketAction::Set(_) => {
-                current.is_created()
-            }
+            BucketAction::Create(_)
+            | BucketAction::Restore(_)
+            | BucketAction::Set(_)
+            | BucketAction::Close { .. } => current.is_created(),
             _ => current.properties.is_some(),
         };
         let database = PropertyChanges {
@@ -50,11 +51,15 @@ impl BucketCatalog {
         if is_created
             && matches!(
                 action,
-                BucketAction::Update(_) | BucketAction::Set(_) | BucketAction::Clear
+                BucketAction::Update(_)
+                    | BucketAction::Set(_)
+                    | BucketAction::Clear
+                    | BucketAction::Close { .. }
             )
         {
             self.resolve(name).1.placement.check_writable(name)?;
         }
+        let mut restore_source = None;
         let (mut next, changes) = match action {
             BucketAction::Show => {
                 return Ok(Proposal {
@@ -62,6 +67,21 @@ impl BucketCatalog {
                     must_be_empty: false,
                     may_skip_regions: false,
                 });
+            }
+            BucketAction::SetRestorePhase { generation, phase } => {
+                return restores::propose_phase(current, *generation, *phase);
+            }
+            BucketAction::Close {
+                generation,
+                source,
+                changes,
+            } => {
+                restores::check_may_close(&current, *generation, source)?;
+                restore_source = Some(&**source);
+                (current.current_properties().unwrap_or_default(), changes)
+            }
+            BucketAction::Clear if current.is_closed() => {
+                return Err(Rejection::BucketClosed(current.name));
             }
             BucketAction::Drop if !is_known => {
                 let bucket = MissingResource::UnknownBucket(current.name);
@@ -91,6 +111,7 @@ impl BucketCatalog {
                         version: 0,
                         clears: current.clears.saturating_add(1),
                         superseded: None,
+                        restore: None,
                         ..current
                     }
                 } else {
@@ -182,7 +203,8 @@ impl BucketCatalog {
             && current.updates.is_empty()
             && next == before;
         let is_creation = !is_created || confirms_creation;
-        let entry = if keeps_generation {
+        let must_be_empty = !keeps_generation || restore_source.is_some();
+        let entry = if !must_be_empty {
             // Increment the version even for a repeated creation. Otherwise, a node with a
             // conflicting creation would reject the proposal, and the request could stall until it
             // times out.
@@ -202,7 +224,7 @@ impl BucketCatalog {
                 entry.updates = entry.updates.join(&update);
             }
             entry
-        } else if is_created {
+        } else if is_created && !keeps_generation {
             return Err(Rejection::Conflict(format!(
                 "immutable bucket property: kind, consistency and group_by of '{name}' are fixed \
                  at creation; create a new bucket"
@@ -213,13 +235,14 @@ impl BucketCatalog {
                  and keyspace are fixed; drop it first, or use another name"
             )));
         } else {
-            superseded::new_generation_entry(&current, next, placement.keyspace_id(), is_explicit)?
+            let keyspace = placement.keyspace_id();
+            superseded::new_generation_entry(&current, next, keyspace, is_explicit, restore_source)?
         };
         Ok(Proposal {
             may_skip_regions: entry.generation == 0
                 && (is_creation || changes.skip_unreachable_regions),
             entry,
-            must_be_empty: !keeps_generation,
+            must_be_empty,
         })
     }
 
@@ -477,7 +500,7 @@ fn check_regions(
         return Ok(());
     };
     let available = cluster_regions.join(", ");
-    if !matches!(action, BucketAction::Restore(_)) {
+    if !action.recreates_bucket() {
         let message = format!("unknown region '{missing}' (available: {available})");
         return Err(Rejection::InvalidArgument(message));
     }

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::{
-    BucketEntry, BucketId, MissingResource, Properties, Rejection, SupersededGenerations,
+    BucketEntry, BucketId, MissingResource, Properties, Rejection, RestorePhase, RestoreSource,
+    RestoreState, SupersededGenerations,
 };
 use quorate_ring::KeyspaceId;
 
@@ -24,27 +25,40 @@ const AUTOMATIC_STEP: u32 = 64;
 /// The minimum generation increment of an explicit creation. It must win a merge with an automatic
 /// creation, even one that was followed by hundreds of `FLUSHDB`s.
 const EXPLICIT_STEP_MIN: u32 = 1_024;
+/// The minimum generation increment of a restore. It must win a merge with a concurrent creation,
+/// and must never share its generation, which clients can write to.
+const RESTORE_STEP_MIN: u32 = EXPLICIT_STEP_MIN + GENERATION_CHOICES;
 
 /// Returns an entry that creates a bucket in a new generation, superseding that of `current`.
 ///
 /// For an explicit creation, the generation number depends on a hash of the kind and placement.
 /// Concurrent creations thus share a generation if these match, and otherwise keep their records
-/// apart. All automatic creations choose the same number.
+/// apart. All automatic creations choose the same number. With a `source`, the generation is closed
+/// for a restore, and the hash also covers the source.
 pub(super) fn new_generation_entry(
     current: &BucketEntry,
     properties: Properties,
     keyspace: KeyspaceId,
     is_explicit: bool,
+    source: Option<&RestoreSource>,
 ) -> Result<BucketEntry, Rejection> {
     let separator = properties.group_by.as_deref().unwrap_or_default();
     let kind = properties.kind.hash_label();
-    let hash = blake3::hash(format!("{} {kind} {separator}", keyspace.0).as_bytes());
-    let [high, low, ..] = *hash.as_bytes();
-    let step = if is_explicit {
-        EXPLICIT_STEP_MIN + u32::from(u16::from_be_bytes([high, low])) % GENERATION_CHOICES
-    } else {
-        AUTOMATIC_STEP
+    let label = format!("{} {kind} {separator}", keyspace.0);
+    let step = match source {
+        Some(RestoreSource {
+            cluster,
+            started_ms,
+            bucket,
+        }) => RESTORE_STEP_MIN + choose_offset(&format!("{label} {cluster} {started_ms} {bucket}")),
+        None if is_explicit => EXPLICIT_STEP_MIN + choose_offset(&label),
+        None => AUTOMATIC_STEP,
     };
+    let restore = source.map(|source| RestoreState {
+        phase: RestorePhase::Closed,
+        source: source.clone(),
+        replaced_generation: current.generation,
+    });
     let Some(generation) = current.generation.checked_add(step) else {
         return Err(Rejection::InvalidArgument(format!(
             "generation limit reached: bucket '{}' cannot be created again; use another name",
@@ -60,8 +74,15 @@ pub(super) fn new_generation_entry(
             used: Vec::new(),
         }),
         is_explicit,
+        restore: restore.map(Box::new),
         ..BucketEntry::implicit(&current.name)
     }))
+}
+
+/// Hashes `label` to a number below [`GENERATION_CHOICES`].
+fn choose_offset(label: &str) -> u32 {
+    let [high, low, ..] = *blake3::hash(label.as_bytes()).as_bytes();
+    u32::from(u16::from_be_bytes([high, low])) % GENERATION_CHOICES
 }
 
 /// Whether a proposed entry drops or clears its bucket.

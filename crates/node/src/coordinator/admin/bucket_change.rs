@@ -17,6 +17,7 @@ use quorate_protocol::{
     ReplicaRequest, RequestId, Response, SupersededGenerations,
 };
 use quorate_ring::NodeId;
+use quorate_storage::FeatureLevel;
 
 use crate::api::Event;
 use crate::cluster::buckets::Proposal;
@@ -63,10 +64,11 @@ impl Coordinator {
         if let BucketAction::Create(changes)
         | BucketAction::Restore(changes)
         | BucketAction::Update(changes)
-        | BucketAction::Set(changes) = &request.action
+        | BucketAction::Set(changes)
+        | BucketAction::Close { changes, .. } = &request.action
         {
             if let Some(kind) = changes.kind {
-                check_feature_level(cx, kind)?;
+                check_kind_supported(cx, kind)?;
             }
             if let Some(keyspace) = &changes.keyspace {
                 cx.buckets
@@ -74,7 +76,10 @@ impl Coordinator {
             }
         }
         if request.action == BucketAction::AutoCreateDatabase {
-            check_feature_level(cx, DATABASE_KIND)?;
+            check_kind_supported(cx, DATABASE_KIND)?;
+        }
+        if matches!(request.action, BucketAction::Close { .. }) {
+            check_feature_level(cx, FeatureLevel::SECOND, "a restore")?;
         }
         let current = cx.buckets.entry(&request.bucket);
         let generation = current.generation;
@@ -299,6 +304,7 @@ impl Coordinator {
             BucketEntry {
                 superseded: joined.superseded,
                 is_explicit: joined.is_explicit,
+                restore: joined.restore,
                 updates: received.merged_updates(&local),
                 ..received
             }
@@ -318,6 +324,8 @@ impl Coordinator {
             Err(
                 Rejection::Conflict(_)
                 | Rejection::ChangeBlocked(_)
+                | Rejection::BucketClosed(_)
+                | Rejection::BucketChanged(_)
                 | Rejection::ConditionFailed(_),
             ) => {
                 return self.finish(cx, id, response);
@@ -401,6 +409,11 @@ impl Coordinator {
             origin: old.origin,
             ..cx.target(name, &old.key)
         };
+        let options = &read.requirements.options;
+        if let Err(rejection) = cx.buckets.check_access(name, &target.policy, options) {
+            self.finish(cx, id, Response::Rejected(rejection));
+            return true;
+        }
         // Reject a pre-read, because its write may depend on what the client read in the old
         // generation. Reject a get if the kind or keyspace has changed, because it was validated
         // against the old ones. The client can retry in both cases.
@@ -440,8 +453,17 @@ impl Coordinator {
 }
 
 /// Checks that the cluster's feature level supports this bucket kind.
-fn check_feature_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejection> {
+fn check_kind_supported(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejection> {
     let needed = required_level(cx.config.feature_levels, kind);
+    check_feature_level(cx, needed, &format!("bucket kind {kind}"))
+}
+
+/// Checks that the cluster has the feature level that `feature` needs.
+fn check_feature_level(
+    cx: &NodeContext,
+    needed: FeatureLevel,
+    feature: &str,
+) -> Result<(), Rejection> {
     let current = cx.layouts.usable_feature_level();
     if needed.number <= current {
         return Ok(());
@@ -452,7 +474,7 @@ fn check_feature_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejecti
         ChangeBlocker::FeatureLevel
     };
     let message = format!(
-        "feature level too low: bucket kind {kind} requires level {} (version {} or later), \
+        "feature level too low: {feature} requires level {} (version {} or later), \
          cluster has feature level {current}",
         needed.number, needed.since
     );

@@ -61,6 +61,9 @@ impl KeyWritePlan {
         key_write: KeyWrite,
         operations: Vec<Operation>,
     ) -> Result<Self, Rejection> {
+        // Routing has checked only the first key of a batch.
+        cx.buckets
+            .check_access(&target.bucket, &target.policy, options)?;
         let rules = target.policy.rules();
         let kind = target.policy.values;
         let tries_header =

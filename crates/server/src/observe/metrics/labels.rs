@@ -97,6 +97,7 @@ by_variant! {
     ChangeBlocked => "change_blocked";
     NodeRemoved => "node_removed";
     LimitExceeded => "limit_exceeded";
+    BucketClosed => "bucket_closed";
     Unknown => "unknown";
 }
 

@@ -120,6 +120,7 @@ fn options() -> Options {
         session_bytes_max: None,
         allow_oversized: false,
         allow_missing_bucket: false,
+        closed_generation: None,
     }
 }
 
@@ -152,6 +153,14 @@ fn changes() -> PropertyChanges {
     }
 }
 
+fn restore_source() -> RestoreSource {
+    RestoreSource {
+        cluster: text("43994492"),
+        started_ms: 1_900_000_000_000,
+        bucket: text("carts"),
+    }
+}
+
 fn of_bucket(action: BucketAction) -> Request {
     Request::Bucket(BucketRequest {
         bucket: text("cart"),
@@ -166,6 +175,7 @@ fn described() -> BucketDescription {
         version: 5,
         created: true,
         accepts_writes: true,
+        restore: None,
         kind: BucketKind::MultiValue.to_string(),
         n: 3,
         regions: Some(vec![text("eu")]),
@@ -346,6 +356,21 @@ fn other_requests() -> Vec<(&'static str, Request)> {
             "bucket-restore",
             of_bucket(BucketAction::Restore(changes.clone())),
         ),
+        (
+            "bucket-close",
+            of_bucket(BucketAction::Close {
+                generation: 1,
+                source: Box::new(restore_source()),
+                changes: changes.clone(),
+            }),
+        ),
+        (
+            "bucket-open",
+            of_bucket(BucketAction::SetRestorePhase {
+                generation: 9_216,
+                phase: RestorePhase::Complete,
+            }),
+        ),
         ("bucket-set", of_bucket(BucketAction::Set(changes))),
         ("bucket-drop", of_bucket(BucketAction::Drop)),
         ("bucket-clear", of_bucket(BucketAction::Clear)),
@@ -454,6 +479,18 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         (
             "change-blocked",
             Rejection::blocked(ChangeBlocker::StaleLayout, text("why")),
+        ),
+        ("bucket-closed", Rejection::BucketClosed(text("cart"))),
+        (
+            "bucket-changed-by-restore",
+            Rejection::BucketChanged(Box::new(BucketEntry {
+                restore: Some(Box::new(RestoreState {
+                    phase: RestorePhase::Closed,
+                    source: restore_source(),
+                    replaced_generation: 1,
+                })),
+                ..entry()
+            })),
         ),
         ("node-removed", Rejection::NodeRemoved),
         ("limit-exceeded", Rejection::LimitExceeded(text("why"))),

@@ -93,6 +93,7 @@ fn entry() -> BucketEntry {
             &Properties::default(),
         ),
         superseded: None,
+        restore: None,
         is_explicit: true,
         generation: 2,
         version: 5,
