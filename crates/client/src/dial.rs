@@ -26,6 +26,8 @@ pub struct NodeDescription {
     pub layout: Arc<Layout>,
     /// Why the node cannot serve requests, or `None` if it is ready.
     pub not_ready: Option<String>,
+    /// The cluster's time in milliseconds since the Unix epoch, if the node is sure of it.
+    pub time_ms: Option<u64>,
 }
 
 impl NodeDescription {
@@ -34,6 +36,7 @@ impl NodeDescription {
             node,
             not_ready,
             layout,
+            time_ms,
             ..
         } = description;
         match serde_json::from_slice(&layout) {
@@ -41,6 +44,7 @@ impl NodeDescription {
                 node,
                 layout: Arc::new(layout),
                 not_ready,
+                time_ms,
             }),
             Err(error) => Err(Error::UnexpectedResponse {
                 node,

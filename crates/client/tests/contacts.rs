@@ -57,6 +57,7 @@ impl InProcessTransport for SingleReachableNode {
                 not_ready: None,
                 layout: serde_json::to_vec(&self.layout()).unwrap().into(),
                 can_sample: None,
+                time_ms: None,
             }),
             _ => KeyResponse::Absent.into(),
         });

@@ -77,6 +77,7 @@ impl InProcessTransport for MockCluster {
                 not_ready: None,
                 layout: serde_json::to_vec(&self.layout()).unwrap().into(),
                 can_sample: None,
+                time_ms: None,
             }),
         };
         // The client drops the receiver if another node has responded to the read first.

@@ -145,6 +145,7 @@ mod tests {
                     not_ready: None,
                     layout: "{}".into(),
                     can_sample: (node.0 != 2).then_some(true),
+                    time_ms: None,
                 }),
                 (1, Request::Top(_)) => Response::Top(Box::default()),
                 (2, request) => panic!("version 0.2 received {request:?}"),

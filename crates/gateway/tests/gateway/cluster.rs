@@ -18,6 +18,7 @@ async fn the_layout_is_returned_unchanged() {
         not_ready: None,
         layout: LAYOUT.into(),
         can_sample: None,
+        time_ms: None,
     }));
     let reply = http.get("/v1/cluster/layout").await;
     assert_eq!(reply.status, 200);

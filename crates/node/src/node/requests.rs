@@ -25,6 +25,7 @@ impl Node {
                     not_ready: self.ready().err(),
                     layout: self.coordinator.layout_json(&self.cx),
                     can_sample: None,
+                    time_ms: None,
                 };
                 self.cx.respond(reply_to, Response::Described(description));
                 Ok(())

@@ -334,6 +334,9 @@ pub struct DescribeResponse {
     /// Whether the node understands [`Request::Top`](crate::Request::Top). The I/O driver sets this
     /// field. `None` from version 0.2.
     pub can_sample: Option<bool>,
+    /// The node's corrected time, in milliseconds since the Unix epoch. The I/O driver sets this
+    /// field. `None` if no other machine's clock agrees with it, and before version 0.4.
+    pub time_ms: Option<u64>,
 }
 
 /// Why a node rejected a request. The request was not applied.

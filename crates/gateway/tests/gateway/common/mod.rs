@@ -351,6 +351,7 @@ impl State {
                     not_ready: None,
                     layout: self.layout.clone().unwrap_or_default(),
                     can_sample: None,
+                    time_ms: None,
                 }))
             }
             Request::Bucket(BucketRequest {

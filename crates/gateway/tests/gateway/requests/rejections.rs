@@ -203,6 +203,7 @@ async fn unexpected_responses_are_internal_errors() {
         not_ready: None,
         layout: Bytes::new(),
         can_sample: None,
+        time_ms: None,
     });
     let written = KeyResponse::Written {
         context: context.clone(),

@@ -571,6 +571,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
                 not_ready: Some(text("closing")),
                 layout: Bytes::from_static(b"{}"),
                 can_sample: None,
+                time_ms: None,
             }),
         ),
         (
@@ -651,6 +652,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
                 not_ready: None,
                 layout: Bytes::from_static(b"{}"),
                 can_sample: Some(true),
+                time_ms: None,
             }),
         ),
         ("top", Response::Top(Box::new(top_sample()))),
