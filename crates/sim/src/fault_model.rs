@@ -113,7 +113,7 @@ pub(crate) enum FaultKind {
     /// Some reads from a node's disk fail for a while, as if there were too many open files.
     /// Nothing is corrupted.
     FailingReads,
-    /// A node's clock is wrong by an hour or a year for a while.
+    /// A machine's clock is wrong by an hour or a year for a while.
     ClockJump,
     /// A node's directory is replaced by an older copy of itself.
     Rollback,

@@ -33,8 +33,10 @@ pub enum TargetScenario {
     Zombies,
     /// The clocks of a whole region jump, and the region is cut off (rule R10).
     WrongRegion,
-    /// One clock is between five seconds and 30 minutes off (decision 13).
+    /// One machine's clock is between five seconds and 30 minutes off (decision 13).
     WrongClock,
+    /// Like [`TargetScenario::WrongClock`], while too few machines are up to correct it.
+    UnconfirmedClock,
     /// Clients update a bucket on both sides of a partition between regions (decision 9).
     BucketUpdates,
     /// A node is cut off from the coordinator of a bucket change, and lists the buckets for a
@@ -103,6 +105,7 @@ impl TargetScenario {
                 ..FaultModel::none()
             },
             TargetScenario::WrongRegion
+            | TargetScenario::UnconfirmedClock
             | TargetScenario::BucketCuts
             | TargetScenario::LatePuts
             | TargetScenario::ClosedBuckets
@@ -184,6 +187,7 @@ impl TargetScenario {
             | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
             | TargetScenario::MissedFirstTtls
+            | TargetScenario::UnconfirmedClock
             | TargetScenario::WrongClock => OperationMix::default(),
             TargetScenario::BucketUpdates => plain(4, 100, 2_000),
             TargetScenario::Zombies => OperationMix {
@@ -191,6 +195,14 @@ impl TargetScenario {
                 ..plain(4, 400, 200)
             },
         }
+    }
+
+    /// Whether one machine's clock is off by up to 30 minutes.
+    pub(crate) fn steps_a_clock(self) -> bool {
+        matches!(
+            self,
+            TargetScenario::WrongClock | TargetScenario::UnconfirmedClock
+        )
     }
 
     /// Whether anti-entropy runs rarely, so that replicas differ for longer.

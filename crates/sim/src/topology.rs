@@ -1,5 +1,7 @@
 //! Assigns simulated nodes to regions and machines.
 
+use std::collections::BTreeSet;
+
 use quorate_ring::{NodeId, NodeSpec};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
@@ -37,6 +39,12 @@ pub(crate) fn draw_machines(seed: u64, profile: &Profile, nodes: usize) -> usize
 /// Returns the lowest node id on this node's machine. All nodes of a machine are in one region.
 pub(crate) fn first_on_machine(node: usize, regions: usize, machines: usize) -> usize {
     node % (regions * machines)
+}
+
+/// Returns the number of distinct machines in a layout's nodes.
+pub(crate) fn count_machines(nodes: &[NodeSpec]) -> usize {
+    let machines: BTreeSet<&str> = nodes.iter().map(NodeSpec::machine_name).collect();
+    machines.len()
 }
 
 /// Builds the layout entry of simulated node `i`.

@@ -167,7 +167,7 @@ fn latest_effect_time(event: &CrdtEvent) -> u64 {
 /// The conditions of a run that influence which write wins in a last-writer-wins object.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timing {
-    /// The number of nodes whose clocks jumped. A single such node detects the jump and stops
+    /// The number of machines whose clocks jumped. A single one detects the jump and stops
     /// timestamping writes. Several may confirm each other's time, so timestamps are then not
     /// checked.
     pub clocks_jumped: usize,

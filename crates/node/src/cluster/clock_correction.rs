@@ -1,8 +1,9 @@
 //! Corrects a wall clock that most other clocks contradict by five seconds or more.
 //!
-//! The vote counts the local clock and the [`ClockSample`] of each peer, also while that peer is
-//! down. If the median is at least [`OUTLIER_SKEW_MS`] away, the local clock is an *outlier*, and
-//! the node uses the median instead. `clocks` has the rule for skew above 30 minutes.
+//! A *peer* here is another machine (`clock_voters`). The vote counts the local clock and the
+//! [`ClockSample`] of each peer, also while that peer is down. If the median is at least
+//! [`OUTLIER_SKEW_MS`] away, the local clock is an *outlier*, and the node uses the median instead.
+//! `clocks` has the rule for skew above 30 minutes.
 //!
 //! A non-member with at least three samples excludes its own clock. After `quorate grow` it shares
 //! a clock with a member, and counting that clock twice could tie the vote.
@@ -17,9 +18,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::NodeId;
-
 use crate::cluster::clock_sample::{ClockSample, STEP_MS};
+use crate::cluster::clock_voters::MachineId;
 use crate::cluster::clocks::{clock_at_time_zero, medians};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -41,7 +41,7 @@ pub(crate) struct ClockCorrection {
     origin_at_step_ms: i64,
     /// When the driver reported the last step.
     stepped_at: Time,
-    samples: SmallMap<NodeId, ClockSample>,
+    samples: SmallMap<MachineId, ClockSample>,
     /// Whether no sample has been taken since the last step.
     is_unconfirmed: bool,
     /// How far the median is ahead of the local clock. `None` unless that clock is an outlier.
@@ -72,7 +72,7 @@ impl ClockCorrection {
     }
 
     /// Records a peer's reply to the request of `requested_at`.
-    pub(crate) fn record_peer(&mut self, from: NodeId, requested_at: Time, sample: ClockSample) {
+    pub(crate) fn record_peer(&mut self, from: MachineId, requested_at: Time, sample: ClockSample) {
         if requested_at < self.stepped_at {
             return;
         }
@@ -84,15 +84,15 @@ impl ClockCorrection {
     }
 
     /// Whether the time in a peer's report suggests that its clock has stepped since its sample.
-    pub(crate) fn is_sample_outdated(&self, from: NodeId, now: Time, clock_ms: u64) -> bool {
+    pub(crate) fn is_sample_outdated(&self, from: MachineId, now: Time, clock_ms: u64) -> bool {
         let reported = ClockSample::new(clock_ms, now, now);
         let sample = self.samples.get(&from);
         !self.is_unconfirmed && sample.is_some_and(|sample| sample.refine(reported).is_none())
     }
 
-    /// Discards the sample of a node that has left all layouts.
-    pub(crate) fn forget(&mut self, node: NodeId) {
-        self.samples.remove(&node);
+    /// Discards the sample of a machine that is no longer a peer.
+    pub(crate) fn forget(&mut self, peer: MachineId) {
+        self.samples.remove(&peer);
     }
 
     /// When the wall clock last stepped.
@@ -100,13 +100,22 @@ impl ClockCorrection {
         self.stepped_at
     }
 
-    pub(crate) fn has_confirmed_sample(&self, node: NodeId) -> bool {
-        !self.is_unconfirmed && self.samples.contains_key(&node)
+    pub(crate) fn has_confirmed_sample(&self, peer: MachineId) -> bool {
+        !self.is_unconfirmed && self.samples.contains_key(&peer)
+    }
+
+    /// Returns how far the nearest peer's clock is ahead of a clock that read `origin_ms` at
+    /// `Time(0)`. Samples from before a step count too, because a suspension only makes them lag.
+    pub(crate) fn nearest_offset_ms(&self, origin_ms: i64) -> Option<i64> {
+        self.samples
+            .values()
+            .map(|sample| sample.offset_ms(origin_ms))
+            .min_by_key(|offset_ms| offset_ms.unsigned_abs())
     }
 
     /// Repeats the vote. `awaited` has the peers that lack a confirmed sample, and should provide
     /// one soon.
-    pub(crate) fn vote(&mut self, awaited: &BTreeSet<NodeId>, is_member: bool) {
+    pub(crate) fn vote(&mut self, awaited: &BTreeSet<MachineId>, is_member: bool) {
         if self.origin_ms == 0 {
             return;
         }
@@ -119,7 +128,7 @@ impl ClockCorrection {
         self.median_offset_ms = self.outlier_offset_ms(offsets.clone());
         let missing = awaited
             .iter()
-            .filter(|node| !self.samples.contains_key(node))
+            .filter(|peer| !self.samples.contains_key(peer))
             .count();
         let awaits_confirmation = self.is_unconfirmed && self.is_outlier() && !awaited.is_empty();
         self.is_pending = awaits_confirmation || self.may_change_result(&offsets, missing);

@@ -1,25 +1,25 @@
-//! Clock skew detection: whether this node's wall clock agrees with those of the other nodes.
+//! Clock skew detection: whether this node's wall clock agrees with those of the other machines.
 //!
 //! The timestamps of `lww` values and map registers are wall-clock times, as are expiry times. A
 //! timestamp far in the future would win over newer writes, so a node with a skewed clock rejects
 //! such writes up front, and clients fail over to another node.
 //!
 //! Nodes exchange their time in commit reports ([`CommitReport`](quorate_protocol::CommitReport)).
-//! A clock is synchronized if it is within [`CLOCK_SKEW_MAX`](quorate_protocol::CLOCK_SKEW_MAX) of
-//! the median of all live nodes, including itself. Two synchronized clocks thus differ by at most
+//! A *peer* here is another machine (`clock_voters`), which is up if any of its nodes is. A clock
+//! is synchronized if it is within [`CLOCK_SKEW_MAX`](quorate_protocol::CLOCK_SKEW_MAX) of the
+//! median of all live machines, including its own. Two synchronized clocks thus differ by at most
 //! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX). An even number of clocks has two medians, and
 //! a clock must be near both. If two halves disagree, neither can know which is wrong, so both
 //! reject writes that store a timestamp.
 //!
-//! Node failures must not make a skewed clock appear synchronized:
+//! Failures must not make a skewed clock appear synchronized:
 //!
 //! - A node remembers the last majority. While that majority contradicts its clock, the node is
-//!   *outvoted* and rejects such writes, even if those nodes are down, and even after a restart. A
-//!   tie does not clear this state while the contradicting nodes are down.
-//! - An outvoted node does not confirm the clock of a node that has just started.
+//!   *outvoted* and rejects such writes, even if those peers are down, and even after a restart. A
+//!   tie does not clear this state while the contradicting peers are down.
+//! - An outvoted peer does not confirm the clock of a node that has just started.
 //! - An isolated node compares its clock with the time that its peers last confirmed. Without a
-//!   confirmation since startup, it also rejects such writes, unless it is the cluster's only
-//!   member.
+//!   confirmation since startup, it also rejects such writes, unless the cluster has one machine.
 //!
 //! A node with a skewed clock still accepts reads, and writes that store no timestamp. For these,
 //! an outvoted node uses the median. `clock_correction` corrects smaller skews.
@@ -28,27 +28,9 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_ring::NodeId;
-
+use crate::cluster::clock_voters::MachineId;
 use crate::small_map::SmallMap;
 use crate::time::Time;
-
-/// The wall-clock time while one input is handled, in milliseconds since the Unix epoch.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct WallClock {
-    /// The current time, or 0 if it is not yet known, in which case no value counts as expired.
-    pub(crate) now_ms: u64,
-    /// A time that all nodes' clocks have passed, or 0 if unknown. Replicas may delete values that
-    /// expired up to this time.
-    pub(crate) expired_up_to_ms: u64,
-}
-
-impl WallClock {
-    /// Whether the clocks of most nodes in the cluster agree with this node's clock.
-    pub(crate) fn has_majority(self) -> bool {
-        self.expired_up_to_ms > 0
-    }
-}
 
 /// The synchronization state of the local clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -89,30 +71,30 @@ impl ClockVote {
     }
 }
 
-/// Tracks the wall clocks of all nodes. Each clock is stored as its reading at this node's
+/// Tracks the wall clocks of all machines. Each clock is stored as its reading at this node's
 /// `Time(0)`, in milliseconds since the Unix epoch, so that reports from different moments are
 /// comparable.
 #[derive(Debug, Default)]
 pub(crate) struct ClockSkewMonitor {
     own: Option<i64>,
-    others: SmallMap<NodeId, i64>,
-    /// The nodes that have reported their time since this node's own clock last jumped. An earlier
+    others: SmallMap<MachineId, i64>,
+    /// The peers that have reported their time since this node's own clock last jumped. An earlier
     /// report may come from a clock that has been corrected since, so it confirms nothing.
-    fresh: BTreeSet<NodeId>,
+    fresh: BTreeSet<MachineId>,
     /// The peers in the last majority, which agreed with this node unless `is_outvoted` is set.
     /// Empty after a tie.
-    majority: BTreeSet<NodeId>,
+    majority: BTreeSet<MachineId>,
     is_outvoted: bool,
     /// The peers that report being outvoted.
-    outvoted_peers: BTreeSet<NodeId>,
+    outvoted_peers: BTreeSet<MachineId>,
     /// The local clock's reading at `Time(0)`, as of the last time that peers confirmed it.
     confirmed: Option<i64>,
     /// The peers whose clocks contradicted the local clock in the last comparison.
-    disagreeing_peers: Vec<NodeId>,
+    disagreeing_peers: BTreeSet<MachineId>,
     state: ClockState,
     /// The clock that this node uses: its own, or the nearest median if it is outvoted.
     effective_clock: i64,
-    /// The number of clocks that agree with the local one, including itself and those of nodes that
+    /// The number of clocks that agree with the local one, including itself and those of peers that
     /// are down.
     agreeing: usize,
 }
@@ -120,7 +102,7 @@ pub(crate) struct ClockSkewMonitor {
 impl ClockSkewMonitor {
     /// Creates the monitor at startup. `majority` holds the peers that outvoted this node before
     /// the restart, if any.
-    pub(crate) fn at_startup(majority: BTreeSet<NodeId>) -> Self {
+    pub(crate) fn at_startup(majority: BTreeSet<MachineId>) -> Self {
         ClockSkewMonitor {
             is_outvoted: !majority.is_empty(),
             majority,
@@ -143,7 +125,7 @@ impl ClockSkewMonitor {
     }
 
     /// Records a peer's reported wall-clock time (0 if unknown).
-    pub(crate) fn record_peer(&mut self, from: NodeId, now: Time, clock_ms: u64) {
+    pub(crate) fn record_peer(&mut self, from: MachineId, now: Time, clock_ms: u64) {
         if clock_ms > 0 {
             self.others.insert(from, clock_at_time_zero(now, clock_ms));
             self.fresh.insert(from);
@@ -151,36 +133,40 @@ impl ClockSkewMonitor {
     }
 
     /// Records whether a peer reports that a majority contradicts its clock.
-    pub(crate) fn record_peer_outvoted(&mut self, node: NodeId, is_outvoted: bool) {
+    pub(crate) fn record_peer_outvoted(&mut self, peer: MachineId, is_outvoted: bool) {
         if is_outvoted {
-            self.outvoted_peers.insert(node);
+            self.outvoted_peers.insert(peer);
         } else {
-            self.outvoted_peers.remove(&node);
+            self.outvoted_peers.remove(&peer);
         }
     }
 
-    /// Whether any other node has reported its time.
+    /// Whether any peer has reported its time.
     pub(crate) fn has_peer_samples(&self) -> bool {
         !self.others.is_empty()
     }
 
-    /// Discards the state of a node that has left all layouts.
-    pub(crate) fn forget(&mut self, node: NodeId) {
-        self.others.remove(&node);
-        self.fresh.remove(&node);
-        self.majority.remove(&node);
-        self.outvoted_peers.remove(&node);
+    /// Discards the state of a machine that is no longer a peer.
+    pub(crate) fn forget(&mut self, peer: MachineId) {
+        self.others.remove(&peer);
+        self.fresh.remove(&peer);
+        self.majority.remove(&peer);
+        self.outvoted_peers.remove(&peer);
     }
 
     /// Re-evaluates whether the local clock is synchronized. Call this after every clock report,
-    /// and after a node comes up, goes down or is forgotten. `peers` is the number of other nodes,
-    /// and `up` lists the reachable ones.
-    pub(crate) fn compare(&mut self, peers: usize, up: &[NodeId], skew_limit: Duration) {
+    /// and after a peer comes up, goes down or is forgotten. `peers` is the number of peers, and
+    /// `up` has the reachable ones.
+    pub(crate) fn compare(
+        &mut self,
+        peers: usize,
+        mut up: BTreeSet<MachineId>,
+        skew_limit: Duration,
+    ) {
         let Some(own) = self.own else {
             return;
         };
-        let mut up: BTreeSet<_> = up.iter().copied().collect();
-        up.retain(|node| self.others.contains_key(node));
+        up.retain(|peer| self.others.contains_key(peer));
         if self.confirmed.is_none() && !self.is_outvoted {
             up = &up - &self.outvoted_peers;
         }
@@ -189,7 +175,7 @@ impl ClockSkewMonitor {
         if vote == ClockVote::Tied && self.is_outvoted_by_down_peers(own, &up, skew_limit) {
             vote = ClockVote::Outvoted;
         } else if vote == ClockVote::Tied {
-            // Repeat the vote among the reachable nodes, so that down nodes cannot cause a tie.
+            // Repeat the vote among the reachable peers, so that down peers cannot cause a tie.
             voters = up.clone();
             vote = self.vote(own, &voters, skew_limit);
         }
@@ -210,7 +196,7 @@ impl ClockSkewMonitor {
             }
             Some(_) => ClockState::Synchronized,
             // Trust the local clock if the only peer disagreed and is now down, because one of two
-            // nodes is not a majority.
+            // machines is not a majority.
             None if peers == 1 && !self.others.is_empty() => ClockState::Synchronized,
             None => ClockState::Unchecked,
         };
@@ -219,30 +205,30 @@ impl ClockSkewMonitor {
         {
             self.confirmed = Some(own);
         }
-        let agrees = |node: &NodeId| {
-            let clock = self.others.get(node);
+        let agrees = |peer: &MachineId| {
+            let clock = self.others.get(peer);
             clock.is_some_and(|clock| !exceeds_max_skew(own - clock, skew_limit))
         };
         self.disagreeing_peers = compared
             .iter()
             .copied()
-            .filter(|node| !agrees(node))
-            .collect::<Vec<_>>();
-        self.agreeing = 1 + self.fresh.iter().filter(|node| agrees(node)).count();
-        voters.retain(|node| vote != ClockVote::Tied && agrees(node) != self.is_outvoted);
+            .filter(|peer| !agrees(peer))
+            .collect();
+        self.agreeing = 1 + self.fresh.iter().filter(|peer| agrees(peer)).count();
+        voters.retain(|peer| vote != ClockVote::Tied && agrees(peer) != self.is_outvoted);
         self.majority = voters;
     }
 
     /// Whether this node is outvoted, and every peer in the outvoting majority that still
-    /// contradicts the local clock `own` is down. The clocks of all nodes in `up` must be known.
+    /// contradicts the local clock `own` is down. The clocks of all peers in `up` must be known.
     fn is_outvoted_by_down_peers(
         &self,
         own: i64,
-        up: &BTreeSet<NodeId>,
+        up: &BTreeSet<MachineId>,
         skew_limit: Duration,
     ) -> bool {
         let reachable = self.majority.intersection(up);
-        let mut clocks = reachable.filter_map(|node| self.others.get(node));
+        let mut clocks = reachable.filter_map(|peer| self.others.get(peer));
         self.is_outvoted
             && !self.majority.is_subset(up)
             && !clocks.any(|clock| exceeds_max_skew(own - clock, skew_limit))
@@ -250,12 +236,12 @@ impl ClockSkewMonitor {
 
     /// Compares `own` with the clocks of `voters`. A voter whose clock is unknown outvoted this
     /// node before the restart, and counts against it.
-    fn vote(&self, own: i64, voters: &BTreeSet<NodeId>, skew_limit: Duration) -> ClockVote {
+    fn vote(&self, own: i64, voters: &BTreeSet<MachineId>, skew_limit: Duration) -> ClockVote {
         let mut ahead = 0;
         let mut behind = 0;
         let mut unknown = 0;
-        for node in voters {
-            match self.others.get(node) {
+        for peer in voters {
+            match self.others.get(peer) {
                 Some(clock) if !exceeds_max_skew(own - clock, skew_limit) => {}
                 Some(clock) if *clock > own => ahead += 1,
                 Some(_) => behind += 1,
@@ -267,14 +253,14 @@ impl ClockSkewMonitor {
     }
 
     /// Returns how far `own` is ahead of the lower and upper median, in milliseconds, with the
-    /// nearer median first. The medians are taken over `own` and the known clocks of `nodes`.
-    fn offsets_from_medians(&self, own: i64, nodes: &BTreeSet<NodeId>) -> [i64; 2] {
-        let others = nodes.iter().filter_map(|node| self.others.get(node));
+    /// nearer median first. The medians are taken over `own` and the known clocks of `peers`.
+    fn offsets_from_medians(&self, own: i64, peers: &BTreeSet<MachineId>) -> [i64; 2] {
+        let others = peers.iter().filter_map(|peer| self.others.get(peer));
         medians(others.chain([&own]).map(|clock| own - clock).collect())
     }
 
     /// Returns the synchronization state of the local clock. `has_others` is whether any other
-    /// nodes report their time.
+    /// machines report their time.
     pub(crate) fn state(&self, has_others: bool) -> ClockState {
         match self.own {
             Some(_) if !has_others => ClockState::Synchronized,
@@ -282,47 +268,32 @@ impl ClockSkewMonitor {
         }
     }
 
-    /// The majority that contradicts this node's clock, if there is one. Its nodes may be down.
-    pub(crate) fn outvoted_by(&self) -> Option<&BTreeSet<NodeId>> {
+    /// The majority that contradicts this node's clock, if there is one. Its peers may be down.
+    pub(crate) fn outvoted_by(&self) -> Option<&BTreeSet<MachineId>> {
         self.is_outvoted.then_some(&self.majority)
     }
 
-    /// The nodes whose clocks contradicted this node's clock in the last comparison.
-    pub(crate) fn disagreeing_peers(&self) -> &[NodeId] {
+    /// The peers whose clocks contradicted this node's clock in the last comparison.
+    pub(crate) fn disagreeing_peers(&self) -> &BTreeSet<MachineId> {
         &self.disagreeing_peers
     }
 
-    /// Returns the wall-clock time at `now`, shifted by `correction_ms`. Unless the local clock
-    /// agrees with a majority of the cluster's `nodes`, `expired_up_to_ms` is 0, so that no value
-    /// is deleted. The `Synchronized` state is not sufficient: just after startup the node knows
-    /// few clocks, and its own may be their median even though it is wrong.
-    pub(crate) fn wall_clock(
-        &self,
-        now: Time,
-        correction_ms: i64,
-        nodes: usize,
-        skew_max: Duration,
-    ) -> WallClock {
-        if self.own.is_none() {
-            return WallClock::default();
-        }
-        let clock = self.effective_clock.saturating_add(correction_ms);
-        let now_ms = u64::try_from(clock.saturating_add(monotonic_ms(now))).unwrap_or(0);
-        let expired_up_to_ms = now_ms.saturating_sub(skew_max.as_millis() as u64);
-        WallClock {
-            now_ms,
-            expired_up_to_ms: if 2 * self.agreeing > nodes {
-                expired_up_to_ms
-            } else {
-                0
-            },
-        }
+    /// The reading at `Time(0)` of the clock that this node uses before `clock_correction`, if the
+    /// time is known: its own, or the nearest median if it is outvoted.
+    pub(crate) fn effective_clock(&self) -> Option<i64> {
+        self.own.map(|_| self.effective_clock)
+    }
+
+    /// Whether the local clock agrees with most machines of the cluster, which has `peers` others.
+    /// The `Synchronized` state does not imply this: just after startup the node knows few clocks,
+    /// and its own may be their median even though it is wrong.
+    pub(crate) fn has_majority(&self, peers: usize) -> bool {
+        2 * self.agreeing > 1 + peers
     }
 
     /// Returns the uncorrected local wall-clock time to report to peers, or 0 if it is unknown.
     pub(crate) fn local_time_ms(&self, now: Time) -> u64 {
-        let own = self.own.map(|own| own.saturating_add(monotonic_ms(now)));
-        own.and_then(|own| u64::try_from(own).ok()).unwrap_or(0)
+        self.own.map_or(0, |own| clock_at(now, own))
     }
 }
 
@@ -342,6 +313,11 @@ fn exceeds_max_skew(difference_ms: i64, skew_limit: Duration) -> bool {
 
 fn monotonic_ms(now: Time) -> i64 {
     i64::try_from(now.0 / 1_000).unwrap_or(i64::MAX)
+}
+
+/// Converts a clock's reading at `Time(0)` to its reading at `now`, or to 0 if that is negative.
+pub(crate) fn clock_at(now: Time, origin_ms: i64) -> u64 {
+    u64::try_from(origin_ms.saturating_add(monotonic_ms(now))).unwrap_or(0)
 }
 
 /// Converts a wall-clock reading taken at `now` to the reading at `Time(0)`.
@@ -370,18 +346,19 @@ mod tests {
         clocks.record_local(now, NOON_MS.saturating_add_signed(own), SKEW_LIMIT);
         for (id, other) in others.iter().enumerate() {
             let peer_ms = NOON_MS.saturating_add_signed(*other);
-            clocks.record_peer(NodeId(id as u64), now, peer_ms);
+            clocks.record_peer(MachineId(id as u64), now, peer_ms);
         }
-        let up: Vec<_> = (0..others.len() as u64).map(NodeId).collect();
-        clocks.compare(up.len().max(1), &up, SKEW_LIMIT);
-        let state = clocks.state(true);
+        let up: BTreeSet<_> = (0..others.len() as u64).map(MachineId).collect();
         // Count at least one peer, even if no peer has reported its clock.
-        let wall_clock = clocks.wall_clock(now, 0, 1 + others.len().max(1), SKEW_LIMIT);
+        let peers = others.len().max(1);
+        clocks.compare(peers, up, SKEW_LIMIT);
+        let state = clocks.state(true);
         assert_eq!(
-            wall_clock.expired_up_to_ms > 0,
+            clocks.has_majority(peers),
             state == ClockState::Synchronized
         );
-        (state, wall_clock.now_ms as i64 - NOON_MS as i64)
+        let now_ms = clock_at(now, clocks.effective_clock().unwrap());
+        (state, now_ms as i64 - NOON_MS as i64)
     }
 
     #[test]
@@ -415,19 +392,18 @@ mod tests {
         let mut clocks = ClockSkewMonitor::default();
         let wrong = NOON_MS + YEAR_MS as u64;
         clocks.record_local(Time(0), NOON_MS, SKEW_LIMIT);
-        clocks.record_peer(NodeId(1), Time(0), NOON_MS);
-        clocks.record_peer(NodeId(2), Time(0), wrong);
+        clocks.record_peer(MachineId(1), Time(0), NOON_MS);
+        clocks.record_peer(MachineId(2), Time(0), wrong);
         let may_delete = |clocks: &mut ClockSkewMonitor| {
-            clocks.compare(2, &[NodeId(1), NodeId(2)], SKEW_LIMIT);
-            let wall_clock = clocks.wall_clock(Time(0), 0, 3, SKEW_LIMIT);
-            wall_clock.expired_up_to_ms > 0
+            clocks.compare(2, [MachineId(1), MachineId(2)].into(), SKEW_LIMIT);
+            clocks.has_majority(2)
         };
         assert!(may_delete(&mut clocks));
         clocks.record_local(Time(0), wrong, SKEW_LIMIT);
         assert!(!may_delete(&mut clocks));
         clocks.record_local(Time(0), NOON_MS, SKEW_LIMIT);
         assert!(!may_delete(&mut clocks));
-        clocks.record_peer(NodeId(1), Time(0), NOON_MS);
+        clocks.record_peer(MachineId(1), Time(0), NOON_MS);
         assert!(may_delete(&mut clocks));
     }
 

@@ -8,6 +8,7 @@
 pub(crate) mod buckets;
 pub(crate) mod clock_correction;
 pub(crate) mod clock_sample;
+pub(crate) mod clock_voters;
 pub(crate) mod clocks;
 pub(crate) mod duels;
 pub(crate) mod fallbacks;
@@ -19,3 +20,4 @@ pub(crate) mod quorum;
 pub(crate) mod request_ledger;
 pub(crate) mod target;
 pub(crate) mod ttl;
+pub(crate) mod wall_clock;

@@ -68,9 +68,9 @@ impl NodeContext {
         self.check_duel_backoff(vnode)
     }
 
-    /// Fails if this node's clock is an outlier and another primary can take over (rule L13).
+    /// Fails if this node's clock is suspect and another primary can take over (rule L13).
     pub(crate) fn check_owner_clock(&self, vnode: VnodeId) -> Result<(), Rejection> {
-        if self.is_clock_outlier()
+        if self.is_clock_suspect()
             && self
                 .owner_candidates(vnode)
                 .iter()
@@ -78,7 +78,7 @@ impl NodeContext {
         {
             let name = self.name_of(self.config.me);
             return Err(Rejection::ClockSkew(format!(
-                "{name}'s clock differs from most peer clocks by several seconds or more"
+                "{name}'s clock differs from the peer clocks by several seconds or more"
             )));
         }
         Ok(())

@@ -142,6 +142,7 @@ impl NodeContext {
             });
         }
         self.monitoring = HeartbeatTopology::new(&self.layouts, me);
+        self.update_clock_voters();
         let verifiers = self.verifiers();
         self.replica.disk.rollback_mut().set_verifiers(verifiers);
         self.update_member_state();

@@ -49,6 +49,7 @@ use rand_chacha::ChaCha12Rng;
 use crate::api::{Caller, Event, Output};
 use crate::cluster::buckets::BucketCatalog;
 use crate::cluster::clock_correction::ClockCorrection;
+use crate::cluster::clock_voters::ClockVoters;
 use crate::cluster::clocks::ClockSkewMonitor;
 use crate::cluster::duels::DuelTracker;
 use crate::cluster::latency::{Distance, PeerStats};
@@ -112,9 +113,13 @@ pub(crate) struct NodeContext {
     pub(crate) ledger: RequestLedger,
     revert: RevertState,
     pub(crate) host_stats: HostStats,
+    pub(crate) clock_voters: ClockVoters,
     /// Tracks the skew between this node's wall clock and those of its peers.
     pub(crate) clocks: ClockSkewMonitor,
     clock_correction: ClockCorrection,
+    /// How far the nearest clock of another machine is ahead of the time that this node uses.
+    /// `None` if no other clock is known, although the cluster has several machines.
+    nearest_clock_offset_ms: Option<i64>,
     has_logged_clock_correction: bool,
     /// The persisted majority of nodes whose wall clocks disagree with this node's.
     stored_outvoted_by: BTreeSet<NodeId>,
@@ -269,8 +274,10 @@ impl NodeContext {
             ledger: RequestLedger::new(RequestId(next_id)),
             revert: RevertState::default(),
             host_stats: HostStats::default(),
+            clock_voters: ClockVoters::default(),
             clocks: ClockSkewMonitor::default(),
             clock_correction: ClockCorrection::default(),
+            nearest_clock_offset_ms: None,
             has_logged_clock_correction: false,
             stored_outvoted_by: BTreeSet::new(),
             regions: RegionTracker::default(),

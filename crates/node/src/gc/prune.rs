@@ -99,12 +99,12 @@ impl Pruner {
         record: &Record,
     ) {
         let rules = cx.buckets.generation_rules(bucket);
-        let now_ms = cx.replica.wall_clock().now_ms;
+        let confirmed_ms = cx.replica.wall_clock().confirmed_ms;
         let is_skipped = !rules.properties().needs_pruning()
-            || now_ms == 0
+            || confirmed_ms == 0
             || self.found.len() >= FOUND_MAX
             || cx.primaries(vnode).first() != Some(&cx.config.me);
-        if !is_skipped && !rules.pruning_delta(record, now_ms).is_empty() {
+        if !is_skipped && !rules.pruning_delta(record, confirmed_ms).is_empty() {
             self.found.insert((vnode, bucket, key.clone()));
         }
     }
@@ -148,7 +148,7 @@ impl Pruner {
         let Ok(record) = cx.replica.load_record(*vnode, *bucket, key) else {
             return;
         };
-        let removal = rules.pruning_delta(&record, cx.replica.wall_clock().now_ms);
+        let removal = rules.pruning_delta(&record, cx.replica.wall_clock().confirmed_ms);
         if record.digest() != digest || removal.is_empty() || !cx.is_replica(*vnode) {
             return;
         }

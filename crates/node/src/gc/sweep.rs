@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::BucketId;
 
-use crate::cluster::clocks::WallClock;
+use crate::cluster::wall_clock::WallClock;
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::expiry::SLICE_EVERY_US;
@@ -50,6 +50,7 @@ impl Worker for Sweeper {
         let WallClock {
             now_ms,
             expired_up_to_ms,
+            ..
         } = self.clock;
         let targets = || {
             let mut targets = vec![

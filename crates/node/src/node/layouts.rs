@@ -194,7 +194,6 @@ impl Node {
         for node in peers.into_iter().filter(|n| !members.contains(n)) {
             self.lose_peer(node);
             self.cx.peers.remove(&node);
-            self.cx.forget_clock(node);
         }
     }
 

@@ -97,7 +97,7 @@ impl Node {
         }
         // Peers send a clock sample as soon as they connect. A node that is in no layout receives
         // none, and needs none to forward requests.
-        let has_peer_up = self.cx.peers.values().any(|peer| peer.up);
+        let has_peer_up = !self.cx.up_clock_voters().is_empty();
         let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
         if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_peer_samples() {
             return Err("waiting for the initial clock skew check".to_owned());
@@ -174,6 +174,14 @@ impl Node {
     pub fn clock_correction_ms(&self) -> i64 {
         let local_ms = self.cx.clocks.local_time_ms(self.cx.now);
         self.cx.replica.wall_clock().now_ms as i64 - local_ms as i64
+    }
+
+    /// The corrected wall-clock time in milliseconds since the Unix epoch, if another machine's
+    /// clock agrees with it or the cluster has one machine.
+    #[must_use]
+    pub fn agreed_time_ms(&self) -> Option<u64> {
+        let now_ms = self.cx.replica.wall_clock().now_ms;
+        (now_ms > 0 && self.cx.has_agreeing_clock()).then_some(now_ms)
     }
 
     /// The nodes that this node avoids as coordinators, possibly including itself.

@@ -42,7 +42,7 @@ use quorate_protocol::{Rejection, VnodeId};
 use quorate_storage::{Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
-use crate::cluster::clocks::WallClock;
+use crate::cluster::wall_clock::WallClock;
 use crate::config::Limits;
 use crate::replica::acceptors::Acceptors;
 use crate::replica::damage::Damage;

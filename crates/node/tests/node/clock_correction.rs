@@ -172,9 +172,9 @@ fn a_node_that_boots_with_a_wrong_clock_waits_for_the_deciding_sample() {
     assert_near(expiry_error_ms(&c, 0), 0);
 }
 
-/// n0 and n1 share a wrong clock, like two nodes of one machine.
+/// n0 and n1 have the same wrong time.
 #[test]
-fn a_sibling_does_not_confirm_the_wrong_clock_of_a_node_that_boots() {
+fn a_node_that_boots_waits_for_the_majority_although_one_clock_agrees() {
     let mut c = synchronized(5, BucketKind::Lww);
     c.close_links(0);
     c.stop_and_start(0);

@@ -113,9 +113,9 @@ fn two_nodes_with_different_clocks_both_reject_lww_writes() {
     let mut c = with_compared_clocks(2, BucketKind::Lww);
     c.set_clock(1, YEAR_MS);
     c.quietly(|c| c.run_for(2 * SECOND));
-    let fault = "behind n1's clock (no third node";
+    let fault = "behind n1's clock (no third machine";
     rejected(&mut c, 0, put(KEY, "v"), fault);
-    let fault = "ahead of n0's clock (no third node";
+    let fault = "ahead of n0's clock (no third machine";
     rejected(&mut c, 1, put(KEY, "v"), fault);
 }
 

@@ -65,6 +65,7 @@ mod listing;
 mod listing_rescans;
 mod local_quorums;
 mod logging;
+mod machine_clocks;
 mod machines;
 mod missed_layouts;
 mod missing_values;

@@ -127,16 +127,17 @@ fn all_parts_of_the_latest_value_are_retained() {
     assert_eq!(c.value(0), set(&["a", "b", "c"]));
 }
 
-/// The clock of n1 is behind by more than the life of a value, and no third clock corrects it. It
+/// The clock of n1 is behind by more than the life of a value, but too little to be corrected. It
 /// still counts for the first value when n0 begins the third one.
 #[test]
 fn a_node_whose_clock_is_behind_continues_the_present_value() {
+    const LIFE: Duration = Duration::from_secs(3);
     let mut c = Cluster::expiring(2, BucketKind::Counter);
-    let count = |by| with_expiry(increment(by), ExpirySpec::MsIfNew(ms(TTL))).with(w(2));
+    let count = |by| with_expiry(increment(by), ExpirySpec::MsIfNew(ms(LIFE))).with(w(2));
     c.change(0, count(1));
     for by in [10, 100] {
-        c.advance_clocks(TTL);
-        let behind = c.now_ms() - ms(TTL + SECOND);
+        c.advance_clocks(LIFE);
+        let behind = c.now_ms() - ms(LIFE + SECOND);
         c.set_clock_to(1, behind);
         c.change(1, count(1));
         c.change(0, count(by));

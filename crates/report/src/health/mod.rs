@@ -510,7 +510,11 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
         .filter_map(|node| Some((node, node.reported.as_ref()?)))
         .filter(|(_, reported)| reported.clock_s > 0)
         .collect();
-    if let Some(conflict) = region_clock_conflict(&reported) {
+    // The nodes of a machine share its clock, so one of them represents it.
+    let mut seen = BTreeSet::new();
+    let mut per_machine = reported.clone();
+    per_machine.retain(|(node, _)| seen.insert(node.machine.as_str()));
+    if let Some(conflict) = region_clock_conflict(&per_machine) {
         return vec![conflict];
     }
     let faults = reported.iter().filter_map(|(node, reported)| {
@@ -525,7 +529,7 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
         ))
     });
     let mut warnings: Vec<Warning> = faults.collect();
-    let mut clocks: Vec<u64> = reported
+    let mut clocks: Vec<u64> = per_machine
         .iter()
         .map(|(_, reported)| reported.clock_s)
         .collect();
@@ -544,7 +548,8 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
     if let [first, last] = clocks[..] {
         if last - first > CLOCK_S_MAX && warnings.is_empty() {
             let names: Vec<&str> = without_fault.map(|(node, _)| node.name.as_str()).collect();
-            let here = if names.len() == 1 {
+            let machines: Vec<&str> = per_machine.iter().map(|(node, _)| &*node.machine).collect();
+            let here = if machines.len() == 1 {
                 " and this machine"
             } else {
                 ""
@@ -554,7 +559,7 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
                     WarningCode::ClockSkew,
                     format!(
                         "Clock skew between {}{here}: {}. {REMEDY}",
-                        names.join(" and "),
+                        machines.join(" and "),
                         format_seconds(last - first)
                     ),
                 )
@@ -584,7 +589,8 @@ fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
     warnings
 }
 
-/// Warns if the regions split into two groups, each with half of the nodes, whose clocks disagree.
+/// Warns if the regions split into two groups, each with half of the machines, whose clocks
+/// disagree. `reported` has one node per machine.
 fn region_clock_conflict(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warning> {
     let mut clocks: Vec<_> = reported
         .iter()
@@ -606,7 +612,7 @@ fn region_clock_conflict(reported: &[(&NodeOverview, &ReportedStatus)]) -> Optio
         Warning::new(
             WarningCode::RegionClockConflict,
             format!(
-                "Clock conflict: region {} is {} ahead of region {}, and no majority of nodes \
+                "Clock conflict: region {} is {} ahead of region {}, and no majority of machines \
                  agrees on the time. All nodes reject Redis writes, writes to `lww` buckets and \
                  map registers, and writes with a TTL. Check NTP, or stop the nodes with wrong \
                  clocks.",

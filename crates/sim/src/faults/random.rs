@@ -12,6 +12,7 @@ use super::data_loss::{
 };
 use super::{JUMPS_MS, pick_random_region};
 use crate::fault_model::{FAULT_US_MAX, FaultKind, REGION_PAUSE_US_MAX};
+use crate::topology::count_machines;
 use crate::world::actors::{ActorRequirement, Fault};
 use crate::world::events::Event;
 use crate::world::{CONNECTION_CHECK_US, World};
@@ -142,15 +143,15 @@ impl RandomFaults {
                 let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
                 // Never give a majority of the clocks the same error. The nodes could not detect
                 // it, and would delete values that have not expired.
-                let same = world
-                    .cluster
-                    .hosts
-                    .iter()
-                    .filter(|host| host.jump_ms == jump_ms);
-                let has_majority = |layout: &Layout| layout.nodes().len() >= 3;
+                let cluster = &world.cluster;
+                let all: Vec<usize> = (0..nodes).collect();
+                let same = all.iter().filter(|i| cluster.hosts[**i].jump_ms == jump_ms);
+                let is_minority =
+                    2 * (cluster.count_machines(same) + 1) <= cluster.count_machines(&all);
+                let has_majority = |layout: &Layout| count_machines(layout.nodes()) >= 3;
                 let is_outvoted =
-                    !world.profile.lifecycle || world.cluster.layouts().iter().all(has_majority);
-                if 2 * (same.count() + 1) <= nodes && is_outvoted {
+                    !world.profile.lifecycle || cluster.layouts().iter().all(has_majority);
+                if is_minority && is_outvoted {
                     world.set_clock_jump(victim, jump_ms);
                     // Correct the clock after four fault durations. That usually gives every node
                     // time to notice the jump, and clients time to write.

@@ -1,7 +1,5 @@
-//! One node's clock is between five seconds and 30 minutes off (decision 13).
-//!
-//! Other faults follow one at a time, because a correction needs a peer's clock sample after each
-//! step, and two after a restart.
+//! One machine's clock is between five seconds and 30 minutes off (decision 13). All faults here
+//! strike whole machines.
 
 use rand::RngExt;
 
@@ -20,48 +18,46 @@ const RECOVERY_US: u64 = 2_000_000;
 /// How long a node is suspended, in microseconds. It exceeds the workload's tolerance.
 const SUSPENSION_US: u64 = 12_000_000;
 
+/// Other faults follow one at a time, because a correction needs another machine's clock sample
+/// after each step, and two after a restart.
 #[derive(Default)]
 pub(crate) struct WrongClockFault {
+    /// A node on the machine with the wrong clock.
     victim: usize,
     suspended: Option<usize>,
 }
 
-impl WrongClockFault {
-    fn step_clock(&self, world: &mut World) {
-        let error_ms_max = [10_000, 200_000, ERROR_MS_MAX][world.rng.random_range(0..3)];
-        let error_ms = world.rng.random_range(5_000..=error_ms_max);
-        let sign = [1, 1, -1, -1, 0][world.rng.random_range(0..5)];
-        // Leave the fault log as it is, because no check may be relaxed.
-        world.cluster.hosts[self.victim].jump_ms = sign * error_ms;
-        world.cluster.hosts[self.victim].stepped_at = Some(world.now);
-        world.send_host_stats(self.victim);
-        world.count("clock step");
-    }
+/// Another machine is down while the wrong clock steps or boots, so it often stays uncorrected.
+#[derive(Default)]
+pub(crate) struct UnconfirmedClockFault {
+    /// A node on the machine with the wrong clock.
+    victim: usize,
+}
 
+impl WrongClockFault {
     /// Injects a fault, and returns its duration in microseconds.
     fn inject(&mut self, world: &mut World) -> u64 {
-        let nodes = world.cluster.hosts.len();
-        let other = (self.victim + world.rng.random_range(1..nodes)) % nodes;
+        let other = draw_other_machine(world, self.victim);
         match world.rng.random_range(0..6) {
             0 => {
-                self.step_clock(world);
+                step_clock(world, self.victim);
                 return 0;
             }
             1 => {
-                crash(world, self.victim);
-                self.step_clock(world);
+                crash(world, self.victim, OUTAGE_US);
+                step_clock(world, self.victim);
             }
             2 => {
-                crash(world, other);
-                self.step_clock(world);
+                crash(world, other, OUTAGE_US);
+                step_clock(world, self.victim);
             }
             3 => {
-                world.pause(other, OUTAGE_US);
-                self.step_clock(world);
+                pause(world, other, OUTAGE_US);
+                step_clock(world, self.victim);
             }
             4 => isolate(world, self.victim),
             _ => {
-                world.pause(other, 2 * SUSPENSION_US);
+                pause(world, other, 2 * SUSPENSION_US);
                 self.suspended = Some(other);
                 return SUSPENSION_US;
             }
@@ -70,13 +66,47 @@ impl WrongClockFault {
     }
 }
 
-fn crash(world: &mut World, node: usize) {
-    world.crash(node, true);
-    world.schedule(OUTAGE_US, Event::Start(node));
+/// Returns a node that does not share a machine with `node`.
+fn draw_other_machine(world: &mut World, node: usize) -> usize {
+    let siblings = world.cluster.nodes_on_same_machine(node);
+    let others: Vec<usize> = (0..world.cluster.hosts.len())
+        .filter(|other| !siblings.contains(other))
+        .collect();
+    others[world.rng.random_range(0..others.len())]
+}
+
+fn step_clock(world: &mut World, node: usize) {
+    let error_ms_max = [10_000, 200_000, ERROR_MS_MAX][world.rng.random_range(0..3)];
+    let error_ms = world.rng.random_range(5_000..=error_ms_max);
+    let sign = [1, 1, -1, -1, 0][world.rng.random_range(0..5)];
+    // Leave the fault log as it is, because no check may be relaxed.
+    world.step_machine_clock(node, sign * error_ms);
+    world.count("clock step");
+    if world.cluster.nodes_on_same_machine(node).len() > 1 {
+        world.count("clock step of several nodes");
+    }
+}
+
+fn crash(world: &mut World, node: usize, duration_us: u64) {
+    for i in world.cluster.nodes_on_same_machine(node) {
+        if world.cluster.hosts[i].node.is_some() {
+            world.crash(i, true);
+            world.schedule(duration_us, Event::Start(i));
+        }
+    }
+}
+
+fn pause(world: &mut World, node: usize, duration_us: u64) {
+    for i in world.cluster.nodes_on_same_machine(node) {
+        world.pause(i, duration_us);
+    }
 }
 
 fn isolate(world: &mut World, node: usize) {
-    let side: Vec<bool> = (0..world.cluster.hosts.len()).map(|i| i == node).collect();
+    let machine = world.cluster.nodes_on_same_machine(node);
+    let side: Vec<bool> = (0..world.cluster.hosts.len())
+        .map(|i| machine.contains(&i))
+        .collect();
     world.network.split(&side);
     world.schedule(OUTAGE_US, Event::Heal);
 }
@@ -84,7 +114,7 @@ fn isolate(world: &mut World, node: usize) {
 impl Fault for WrongClockFault {
     fn start(&mut self, world: &mut World) {
         self.victim = world.rng.random_range(0..world.cluster.hosts.len());
-        self.step_clock(world);
+        step_clock(world, self.victim);
         world.set_timer::<Self>(SCRIPT_START_US);
     }
 
@@ -96,7 +126,9 @@ impl Fault for WrongClockFault {
             if world.rng.random_bool(0.5) {
                 isolate(world, node);
             }
-            world.resume_from_suspension(node, SUSPENSION_US);
+            for i in world.cluster.nodes_on_same_machine(node) {
+                world.resume_from_suspension(i, SUSPENSION_US);
+            }
             world.count("suspension");
             return world.set_timer::<Self>(OUTAGE_US + RECOVERY_US);
         }
@@ -106,5 +138,29 @@ impl Fault for WrongClockFault {
         } else {
             world.set_timer::<Self>(duration_us + RECOVERY_US);
         }
+    }
+}
+
+impl Fault for UnconfirmedClockFault {
+    fn start(&mut self, world: &mut World) {
+        self.victim = world.rng.random_range(0..world.cluster.hosts.len());
+        // Let the workload store its values first.
+        world.set_timer::<Self>(2 * SCRIPT_START_US);
+    }
+
+    fn on_timer(&mut self, world: &mut World) {
+        if world.healing {
+            return;
+        }
+        let absent = draw_other_machine(world, self.victim);
+        crash(world, absent, 3 * OUTAGE_US);
+        match world.rng.random_range(0..4) {
+            0 => isolate(world, self.victim),
+            // No machine keeps its sample of the absent one.
+            1 => (0..world.cluster.hosts.len()).for_each(|node| crash(world, node, OUTAGE_US / 5)),
+            _ => crash(world, self.victim, OUTAGE_US / 5),
+        }
+        step_clock(world, self.victim);
+        world.set_timer::<Self>(3 * OUTAGE_US + RECOVERY_US);
     }
 }

@@ -44,15 +44,19 @@ fn run_clock_jump_round(world: &mut World) {
         }
     }
     world.run_for(NOTICE_US);
+    let all: Vec<usize> = (0..is_wrong.len()).collect();
+    let machines = world.cluster.count_machines(&all);
+    let wrong_machines = world.cluster.count_machines(&wrong);
     let is_minority = |i: usize| {
-        let side = is_wrong
-            .iter()
-            .filter(|other| **other == is_wrong[i])
-            .count();
+        let side = if is_wrong[i] {
+            wrong_machines
+        } else {
+            machines - wrong_machines
+        };
         // Allow either behaviour after an even split with a crash. The nodes with wrong clocks may
         // have been outvoted if one of them crashed before the partition was detected.
-        let is_ambiguous = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
-        (!is_ambiguous).then_some(2 * side < is_wrong.len())
+        let is_ambiguous = is_wrong[i] && has_crashed && 2 * side == machines;
+        (!is_ambiguous).then_some(2 * side < machines)
     };
     check_clock_faults(world, "the regions disagree and are cut apart", is_minority);
     for i in &wrong {

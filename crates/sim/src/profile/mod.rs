@@ -348,7 +348,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 45] = [
+    pub const ALL: [Profile; 46] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -387,6 +387,7 @@ impl Profile {
         Profile::focused(TargetScenario::Zombies),
         Profile::focused(TargetScenario::WrongRegion),
         Profile::focused(TargetScenario::WrongClock),
+        Profile::focused(TargetScenario::UnconfirmedClock),
         Profile::focused(TargetScenario::BucketUpdates),
         Profile::focused(TargetScenario::BucketCuts),
         Profile::focused(TargetScenario::LatePuts),
@@ -436,6 +437,10 @@ impl Profile {
             TargetScenario::WrongClock => Profile {
                 name: "wrong-clock",
                 nodes: (3, 5),
+                ..small
+            },
+            TargetScenario::UnconfirmedClock => Profile {
+                name: "unconfirmed-clock",
                 ..small
             },
             TargetScenario::BucketUpdates => Profile {

@@ -264,6 +264,12 @@ pub enum Mutant {
     /// After a step, a node serves requests with its own clock until the next round of samples
     /// (against decision 13).
     SkipClockWait,
+    /// The layout does not say which nodes share a machine, so they vouch for each other's clocks
+    /// (against decision 13).
+    CountSiblingClocks,
+    /// While a machine is down, replies confirm any clock, so a node deletes values by a time that
+    /// no other machine has reached (against decision 13).
+    DeleteByOwnClock,
     /// A proposer serves forwarded requests during its backoff, so duelling proposers livelock.
     IgnoreDuelBackoff,
     /// Coordinators compute the majority of a write from the initial number of replicas (against
@@ -350,9 +356,11 @@ impl Mutant {
                 ..Profile::SHORT
             },
             Mutant::SkipUnreachableRegions => Profile::focused(TargetScenario::BucketUpdates),
-            Mutant::UseOwnClock | Mutant::TrustStaleSamples | Mutant::SkipClockWait => {
-                Profile::focused(TargetScenario::WrongClock)
-            }
+            Mutant::UseOwnClock
+            | Mutant::TrustStaleSamples
+            | Mutant::SkipClockWait
+            | Mutant::CountSiblingClocks => Profile::focused(TargetScenario::WrongClock),
+            Mutant::DeleteByOwnClock => Profile::focused(TargetScenario::UnconfirmedClock),
             Mutant::ForwardNoEntries
             | Mutant::ForwardProposedDrops
             | Mutant::ListOwnBuckets

@@ -20,7 +20,7 @@ use crate::faults::random::RandomFaults;
 use crate::faults::restarts::RollingRestartFault;
 use crate::faults::retirements::RegionRejoinFault;
 use crate::faults::updates::RollingUpgradeFault;
-use crate::faults::wrong_clock::WrongClockFault;
+use crate::faults::wrong_clock::{UnconfirmedClockFault, WrongClockFault};
 use crate::faults::wrong_region::RegionClockJumpFault;
 use crate::focus::TargetScenario;
 use crate::profile::Profile;
@@ -43,6 +43,7 @@ use crate::workloads::large_collections::LargeCollectionWorkload;
 use crate::workloads::late_puts::LatePutWorkload;
 use crate::workloads::ledger::LedgerWorkload;
 use crate::workloads::linearizable::{LinearizableWorkload, LockWorkload};
+use crate::workloads::live_values::LiveValueWorkload;
 use crate::workloads::redis::RedisWorkload;
 use crate::workloads::registers::RegisterWorkload;
 use crate::workloads::retirements::RetirementWorkload;
@@ -75,6 +76,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     } else if profile.focus == Some(TargetScenario::WrongClock) {
         actors.add_workload(TimedWorkload::new(seed));
         actors.add_fault(WrongClockFault::default());
+    } else if profile.focus == Some(TargetScenario::UnconfirmedClock) {
+        actors.add_workload(LiveValueWorkload::new(seed));
+        actors.add_fault(UnconfirmedClockFault::default());
     } else if profile.focus == Some(TargetScenario::BucketCuts) {
         actors.add_workload(BucketCutWorkload::new(seed));
     } else if profile.focus.is_some() && profile.linearizable {

@@ -24,6 +24,13 @@ pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
             ..profile.clone()
         };
     }
+    if profile.focus.is_some_and(TargetScenario::steps_a_clock) && seed.is_multiple_of(2) {
+        return Profile {
+            nodes: (6, 9),
+            large_machines: true,
+            ..profile.clone()
+        };
+    }
     if profile.counters && profile.focus.is_none() && seed % 4 == 3 {
         return Profile {
             regions: 2,

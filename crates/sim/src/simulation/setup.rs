@@ -37,7 +37,11 @@ impl Setup {
         let founders = (0..nodes)
             .map(|position| {
                 let id = lifecycle::founder_id(seed, profile, position);
-                node_spec(id, 1, profile.regions, machines)
+                let mut spec = node_spec(id, 1, profile.regions, machines);
+                if profile.mutant == Some(Mutant::CountSiblingClocks) {
+                    spec.machine = None;
+                }
+                spec
             })
             .collect();
         let spec = LayoutSpec {
@@ -76,7 +80,7 @@ impl Setup {
             prepare_lifecycle(&mut world, seed);
         }
         tune_maintenance(&mut world.cluster.limits, profile, cold_reads.as_ref());
-        if profile.degraded || profile.focus == Some(TargetScenario::WrongClock) {
+        if profile.degraded || profile.focus.is_some_and(TargetScenario::steps_a_clock) {
             // Allow the production clock skew, so that the one fast clock stays within the margin
             // for purging expired values.
             world.cluster.limits.ttl_skew_max = Limits::default().ttl_skew_max;

@@ -22,6 +22,7 @@ pub(crate) mod large_collections;
 pub(crate) mod late_puts;
 pub(crate) mod ledger;
 pub(crate) mod linearizable;
+pub(crate) mod live_values;
 mod log;
 pub(crate) mod redis;
 pub(crate) mod registers;

@@ -73,7 +73,7 @@ pub(crate) enum Event {
     Poll,
     /// Every node receives its host statistics and the wall-clock time.
     HostStats,
-    /// A node's clock is corrected.
+    /// The clock of a node's machine is corrected.
     SetClock(usize),
     /// Completes a node's graceful shutdown, if it has responded to all requests.
     Drained(PendingShutdown),

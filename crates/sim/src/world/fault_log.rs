@@ -66,9 +66,9 @@ pub(crate) struct FaultLog {
     pub(crate) unaware_dead: BTreeSet<usize>,
     /// When a node last learned that it was declared dead, or 0 if none has.
     pub(crate) heard_dead_at: u64,
-    /// The nodes whose clocks ever exceeded the allowed skew. If there are any, expiry times are
-    /// checked only after healing. With just one such node, `lww` values are still checked, because
-    /// a single node detects that its clock is wrong.
+    /// The first node of each machine whose clock ever exceeded the allowed skew. If there are any,
+    /// expiry times are checked only after healing. With just one such machine, `lww` values are
+    /// still checked, because a single machine detects that its clock is wrong.
     pub(crate) clocks_jumped: BTreeSet<usize>,
     /// The time after which no response from a node with a wrong clock is still in flight.
     pub(crate) clocks_right_from: u64,

@@ -51,11 +51,11 @@ pub(crate) struct Host {
     pub(crate) reads_hang_until: u64,
     /// The chance that disk reads fail while the node handles one input.
     pub(crate) reads_fail: f64,
-    /// The permanent error of the node's clock, in milliseconds.
+    /// The permanent error of the machine's clock, in milliseconds.
     pub(crate) offset_ms: i64,
     /// The additional clock error during a clock jump, in milliseconds.
     pub(crate) jump_ms: i64,
-    /// When the clock last stepped in the profile `wrong-clock`.
+    /// When the clock last stepped.
     pub(crate) stepped_at: Option<u64>,
     /// How long suspensions have stopped the monotonic clock, in microseconds.
     pub(super) suspended_us: u64,

@@ -114,6 +114,8 @@ impl World {
     pub(crate) fn boot(&mut self) {
         for i in 0..self.cluster.size() {
             self.cluster.hosts.push(Host::draw(i, &mut self.rng));
+            let first = self.cluster.nodes_on_same_machine(i)[0];
+            self.cluster.hosts[i].offset_ms = self.cluster.hosts[first].offset_ms;
             self.start(i);
         }
         self.schedule(CONNECTION_CHECK_US, Event::CheckConnections);

@@ -733,6 +733,11 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
                 *clock_ms = world.clock_ms(to);
             }
         }
+        (Mutant::DeleteByOwnClock, MaintenanceReply::Known { clock_ms, .. })
+            if world.cluster.hosts.iter().any(|host| host.node.is_none()) =>
+        {
+            *clock_ms = world.clock_ms(to);
+        }
         (Mutant::ForgetCommits, MaintenanceReply::Known { commit, .. }) => *commit = 0,
         (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {
             tombstones.clear();

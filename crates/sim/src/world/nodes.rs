@@ -459,13 +459,22 @@ impl World {
         self.clock_ms(i) - hidden_us / 1_000
     }
 
-    /// Offsets a node's clock by `jump_ms`. Zero corrects it.
-    pub(crate) fn set_clock_jump(&mut self, i: usize, jump_ms: i64) {
-        self.cluster.hosts[i].jump_ms = jump_ms;
-        if jump_ms != 0 {
-            self.fault_log.clocks_jumped.insert(i);
+    /// Offsets the clock of a node's machine by `jump_ms`. Zero corrects it.
+    pub(crate) fn step_machine_clock(&mut self, node: usize, jump_ms: i64) {
+        for i in self.cluster.nodes_on_same_machine(node) {
+            self.cluster.hosts[i].jump_ms = jump_ms;
+            self.cluster.hosts[i].stepped_at = Some(self.now);
+            self.send_host_stats(i);
         }
-        self.send_host_stats(i);
+    }
+
+    /// Like [`World::step_machine_clock`], and relaxes the checks that rely on correct clocks.
+    pub(crate) fn set_clock_jump(&mut self, node: usize, jump_ms: i64) {
+        if jump_ms != 0 {
+            let first = self.cluster.nodes_on_same_machine(node)[0];
+            self.fault_log.clocks_jumped.insert(first);
+        }
+        self.step_machine_clock(node, jump_ms);
     }
 
     /// Sends a node its host statistics and the wall-clock time.

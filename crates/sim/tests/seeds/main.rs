@@ -241,6 +241,24 @@ fn additions_inherit_a_missed_first_ttl() {
     first_seeds_hold(10, &profile, &["first TTL found", "no first TTL found"]);
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_machine_with_a_wrong_clock_is_corrected() {
+    let profile = Profile::focused(TargetScenario::WrongClock);
+    first_seeds_hold(4, &profile, &["clock step of several nodes"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_machine_with_an_unconfirmed_clock_deletes_no_live_value() {
+    let profile = Profile::focused(TargetScenario::UnconfirmedClock);
+    first_seeds_hold(
+        6,
+        &profile,
+        &["clock step of several nodes", "live value kept"],
+    );
+}
+
 /// All kinds of alterations, and a change that is complete.
 const ALTERATIONS: [&str; 6] = [
     "n raised",

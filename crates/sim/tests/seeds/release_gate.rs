@@ -121,6 +121,8 @@ test_mutants! {
     UseOwnClock
     TrustStaleSamples
     SkipClockWait
+    CountSiblingClocks
+    DeleteByOwnClock
     IgnoreDuelBackoff
     CountInitialReplicas
     DescribeInitialSet

@@ -156,6 +156,7 @@ impl Batch<'_> {
         self.read_bytes += value_bytes(&view);
         // Log the removal of an expired value, so that no later owner can return it, regardless of
         // its clock (rule L13).
+        cx.replica.wall_clock().check_expiry_is_confirmed(&view)?;
         let now_ms = cx.replica.wall_clock().now_ms;
         if let Some(removal) = expiry_delta(target, &view, now_ms)? {
             view.merge(&removal);

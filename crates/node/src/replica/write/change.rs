@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
-use quorate_crdt::{Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, WriteContext};
+use quorate_crdt::{
+    Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, SyncState, WriteContext,
+};
 use quorate_protocol::{Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::RngExt as _;
 
@@ -362,7 +364,17 @@ impl<W> Replica<W> {
             && matches!(plan.write.action, Action::Put(_))
             && plan.write.context.is_some()
             && !kind.stores_time(&plan.write)
-            && !self.wall_clock.has_majority();
+            && !(self.wall_clock.has_majority() && self.wall_clock.is_confirmed());
+        if plan.condition.is_some() || (plan.depends_on_expiry() && !keeps_expired) {
+            self.wall_clock.check_expiry_is_confirmed(record)?;
+            self.wall_clock.check_expiry_is_confirmed(read)?;
+        }
+        // A clock that is ahead would prune operation ids that retries still need.
+        let sync_state = if self.wall_clock.is_confirmed() {
+            write.sync_state
+        } else {
+            SyncState::Behind
+        };
         let inputs = WriteContext {
             own: record,
             read,
@@ -374,7 +386,7 @@ impl<W> Replica<W> {
             },
             is_fallback: role == Role::Fallback,
             marks_absent,
-            sync_state: write.sync_state,
+            sync_state,
             now_ms: if keeps_expired { 0 } else { now_ms },
             random,
             not_before_ms: write.not_before_ms,

@@ -54,27 +54,30 @@ impl VnodeWrite {
 }
 
 impl KeyMutation {
-    /// Whether the write depends on expired values in `local` whose expiry no quorum read has
-    /// confirmed.
-    pub(super) fn has_unconfirmed_expiry(&self, local: &LoadedRecord, now_ms: u64) -> bool {
+    /// Whether the write's effect depends on which values have expired. Any other write either
+    /// replaces the value regardless of its expiry, or changes nothing.
+    pub(super) fn depends_on_expiry(&self) -> bool {
         let kind = self.rules.properties();
-        // Only these writes depend on expiry. Any other write either replaces the value regardless
-        // of its expiry, or changes nothing.
-        let depends_on_expiry = match &self.write.action {
+        match &self.write.action {
             Action::Put(_) => kind.has_siblings && self.write.context.is_some(),
             Action::Change(change) if kind.has_commands => {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
-                // Commands need the read only with several regions. In a single region, the write
-                // owner knows every TTL extension, and a possibly stale owner reads first anyway.
-                self.has_several_regions
-                    && !self.write.only_reads()
-                    && (!is_blind || self.condition.is_some())
+                !self.write.only_reads() && (!is_blind || self.condition.is_some())
             }
             Action::Change(_) => true,
             Action::Delete | Action::Expire(_) => false,
-        };
+        }
+    }
+
+    /// Whether the write depends on expired values in `local` whose expiry no quorum read has
+    /// confirmed.
+    pub(super) fn has_unconfirmed_expiry(&self, local: &LoadedRecord, now_ms: u64) -> bool {
+        // Commands need the read only with several regions. In a single region, the write owner
+        // knows every TTL extension, and a possibly stale owner reads first anyway.
+        let may_miss_extensions = self.has_several_regions || !self.rules.properties().has_commands;
         self.expiry_read == ExpiryReadState::NotTried
-            && depends_on_expiry
+            && may_miss_extensions
+            && self.depends_on_expiry()
             && local.has_expired_values(now_ms)
     }
 

@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use quorate_storage::DurabilityLevel;
 
-use crate::cluster::clocks::WallClock;
+use crate::cluster::wall_clock::WallClock;
 use crate::replica::Replica;
 use crate::replica::disk::commits::{CommitBarrier, durability_level};
 use crate::replica::records::cache::LoadedRecord;

@@ -7,7 +7,7 @@ use quorate_ring::{NodeSpec, Partition, Replication, ReplicationChange};
 
 use super::*;
 use crate::faults::disaster::destroy_nodes;
-use crate::topology::{node_region, node_spec};
+use crate::topology::{count_machines, node_region, node_spec};
 
 /// The maximum number of nodes in a layout.
 const MEMBERS_MAX: usize = 7;
@@ -82,8 +82,8 @@ fn is_feasible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bo
     let Ok(next) = newest.next_altered(apply.nodes.clone(), &apply.alterations) else {
         return false;
     };
-    let fewest = if world.scope.kinds.contains(&FaultKind::ClockJump) {
-        MAJORITY_MEMBERS_MIN.min(newest.nodes().len())
+    let machines_min = if world.scope.kinds.contains(&FaultKind::ClockJump) {
+        MAJORITY_MEMBERS_MIN.min(count_machines(newest.nodes()))
     } else {
         1
     };
@@ -96,7 +96,9 @@ fn is_feasible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bo
         new >= old.clamp(1, copies_min)
     };
     let keyspaces = world.cluster.keyspaces();
-    (fewest..=MEMBERS_MAX).contains(&apply.nodes.len()) && keyspaces.iter().all(keeps_copies)
+    count_machines(&apply.nodes) >= machines_min
+        && apply.nodes.len() <= MEMBERS_MAX
+        && keyspaces.iter().all(keeps_copies)
 }
 
 impl Planner {
