@@ -12,8 +12,8 @@
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, io};
 
 use bytes::Bytes;
@@ -73,6 +73,8 @@ pub(crate) struct CredentialCache {
     /// Token revocations, which apply even if the stored table was overwritten.
     revocations: watch::Sender<Revocations>,
     is_node_removed: Arc<AtomicBool>,
+    /// How far the cluster's time, by which credentials expire, is ahead of the system clock.
+    pub(crate) clock_correction_ms: Arc<AtomicI64>,
     read_now: Arc<Notify>,
 }
 
@@ -110,6 +112,7 @@ impl CredentialCache {
             known: receiver,
             revocations,
             is_node_removed: Arc::default(),
+            clock_correction_ms: Arc::default(),
             read_now,
         };
         (reader, access)
@@ -145,7 +148,7 @@ impl CredentialCache {
 
     /// If the certificate of a new client is unknown, waits for the next read of the credentials.
     pub(crate) async fn refresh_for_client(&self, name: &str, generation: u64) {
-        let found = self.find(|table| table.find_certificate_credential(name, now_s()));
+        let found = self.find(|table| table.find_certificate_credential(name, self.now_s()));
         // Treat the certificate as unknown if its generation differs from the cached one, because
         // it may be the replacement for a revoked certificate.
         let is_known = found.is_ok_and(|credential| credential.generation == generation);
@@ -166,7 +169,7 @@ impl CredentialCache {
         name: &str,
         privilege: fn(&Credential) -> bool,
     ) -> bool {
-        let found = self.find(|table| table.find_certificate_credential(name, now_s()));
+        let found = self.find(|table| table.find_certificate_credential(name, self.now_s()));
         has_all_roles(name) || found.is_ok_and(|credential| privilege(&credential))
     }
 
@@ -176,7 +179,7 @@ impl CredentialCache {
             return Err(AuthError::NodeRemoved);
         }
         let revoked = self.revocations.borrow();
-        self.find(|table| table.authenticate(token, &revoked, now_s()))
+        self.find(|table| table.authenticate(token, &revoked, self.now_s()))
     }
 
     /// Returns the name of the credential that an admission control flow belongs to.
@@ -186,6 +189,12 @@ impl CredentialCache {
         let mut names = all.into_iter().map(|credential| &credential.name);
         let name = names.find(|name| Flow::for_client(name, flow.prefers_backpressure) == flow);
         name.cloned()
+    }
+
+    /// The corrected time, in seconds since the Unix epoch.
+    fn now_s(&self) -> u64 {
+        let system_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        system_ms.saturating_add_signed(self.clock_correction_ms.load(Ordering::Relaxed)) / 1_000
     }
 
     fn find(
@@ -251,7 +260,7 @@ impl CredentialCache {
         if has_all_roles(name) {
             return Ok(());
         }
-        match self.find(|table| table.find_certificate_credential(name, now_s())) {
+        match self.find(|table| table.find_certificate_credential(name, self.now_s())) {
             Ok(credential) => check(&credential),
             Err(AuthError::NotLoaded) => {
                 Err(Rejection::Recovering(AuthError::NotLoaded.to_string()))
@@ -274,11 +283,6 @@ fn check_generation(credential: &Credential, generation: u64) -> Result<(), Reje
          reissue it with `quorate certificates issue`",
         credential.name, credential.generation
     )))
-}
-
-fn now_s() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |since| since.as_secs())
 }
 
 impl CredentialRefresher {

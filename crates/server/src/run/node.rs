@@ -219,6 +219,12 @@ impl RunningNode {
         self.ended.borrow().clone().unwrap_or(Ok(()))
     }
 
+    /// Whether the node has exited, for any reason.
+    #[must_use]
+    pub fn has_exited(&self) -> bool {
+        self.ended.borrow().is_some()
+    }
+
     /// Waits until the node exits for any reason. This method is cancel safe, and can be called
     /// again.
     ///
@@ -677,7 +683,7 @@ async fn serve(
     let save_changes = access::save_changes(access.clone(), config.data_dir.clone());
     tasks.spawn(save_changes);
     let saturated_flows = SaturatedFlows::default();
-    let clock_correction_ms = Arc::default();
+    let clock_correction_ms = Arc::clone(&access.clock_correction_ms);
     let sampler = Sampler::default();
     let backend = LocalNode {
         clock_correction_ms: Arc::clone(&clock_correction_ms),

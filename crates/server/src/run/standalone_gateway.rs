@@ -4,8 +4,9 @@
 //! each request to a replica of its key, and retries on another node if that one fails.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_access::{AuthError, Credential};
 use quorate_client::Client;
@@ -134,7 +135,9 @@ impl StandaloneGateway {
         self.tasks
             .spawn(self.access_reader.clone().run(send_request));
         let readiness = self.cluster.readiness.clone();
-        self.tasks.spawn(check_cluster(client, readiness));
+        let clock_correction_ms = Arc::clone(&self.cluster.access.clock_correction_ms);
+        self.tasks
+            .spawn(check_cluster(client, readiness, clock_correction_ms));
     }
 
     /// Waits until the gateway has read the credentials once, if it is connected and requires
@@ -191,9 +194,11 @@ impl StandaloneGateway {
     }
 }
 
-/// Periodically checks whether any node is ready, and updates `readiness`. Never returns.
-async fn check_cluster(client: Client, readiness: Readiness) {
+/// Periodically checks whether any node is ready, and updates `readiness`. Also measures how far
+/// the cluster's time is ahead of the system clock. Never returns.
+async fn check_cluster(client: Client, readiness: Readiness, clock_correction_ms: Arc<AtomicI64>) {
     loop {
+        let began = Instant::now();
         let mut check = std::pin::pin!(client.any_ready());
         let checked = match tokio::time::timeout(CHECK_TIME_MAX, &mut check).await {
             Ok(checked) => checked,
@@ -202,6 +207,12 @@ async fn check_cluster(client: Client, readiness: Readiness) {
                 check.await
             }
         };
+        if let Ok(described) = &checked
+            && let Some(time_ms) = described.time_ms
+        {
+            let offset_ms = clock_offset_ms(time_ms, began.elapsed());
+            clock_correction_ms.store(offset_ms, Ordering::Relaxed);
+        }
         let ready = match checked {
             Ok(NodeDescription {
                 node,
@@ -214,6 +225,16 @@ async fn check_cluster(client: Client, readiness: Readiness) {
         update_readiness(&readiness, ready);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Returns how far a node's clock is provably ahead of the system clock. The node read `time_ms`
+/// during a round trip that has just ended, so a delay is never taken for skew.
+fn clock_offset_ms(time_ms: u64, round_trip: Duration) -> i64 {
+    let received_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let sent_ms = received_ms.saturating_sub(round_trip.as_millis() as u64);
+    time_ms
+        .checked_signed_diff(time_ms.clamp(sent_ms, received_ms))
+        .unwrap_or(0)
 }
 
 /// Updates the gateway's readiness, and logs changes. `ready` is the name of a ready node, or the

@@ -430,6 +430,7 @@ impl Driver {
         if let Response::Described(description) = &mut response {
             description.can_sample = Some(true);
             self.update_described_addresses(description);
+            description.time_ms = self.node.agreed_time_ms();
             // Fill in the name here, because the sans-I/O node knows it only if it is in a layout.
             if description.node.is_empty() {
                 description.node.clone_from(&self.config.name);

@@ -41,7 +41,7 @@ impl Driver {
         }
     }
 
-    /// Passes the node's clock correction to the frontends.
+    /// Passes the node's clock correction to the frontends and the credential cache.
     pub(super) fn publish_clock_correction(&self) {
         let correction_ms = self.node.clock_correction_ms();
         self.config
