@@ -55,6 +55,7 @@ mod linearizable;
 mod locks;
 mod machine_access;
 mod machine_changes;
+mod machine_faults;
 mod machine_growth;
 mod machine_monitoring;
 mod machines;

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, NodeLayoutStatus, NodeStatus, NonMember, RegionLink};
+use quorate_protocol::{
+    ClusterStatus, LiveLayouts, NodeLayoutStatus, NodeStatus, NonMember, RegionLink,
+};
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
@@ -147,6 +149,31 @@ impl Overview {
         self.warnings
             .extend(health::redundancy::reduced_replica_warnings(known));
         self.availability = Some(availability);
+    }
+
+    /// Adds the warnings about the nodes that are only in the other live layouts: joining nodes, or
+    /// leaving ones once reads have switched. A write needs a quorum in each live layout.
+    ///
+    /// Pass the same `status` and `now_s` as to [`Overview::new`].
+    pub fn check_other_layouts(&mut self, status: &ClusterStatus, live: &LiveLayouts, now_s: u64) {
+        let mut checked: BTreeSet<NodeId> = self.nodes.iter().map(|node| node.id).collect();
+        for layout in live.all() {
+            let names: BTreeSet<&String> = layout
+                .nodes()
+                .iter()
+                .filter(|spec| !live.is_dead(spec.id) && checked.insert(spec.id))
+                .map(|spec| &spec.name)
+                .collect();
+            if names.is_empty() {
+                continue;
+            }
+            for warning in Overview::new(status, layout, now_s).warnings {
+                let is_relevant = warning.nodes.iter().any(|name| names.contains(name));
+                if is_relevant && !self.warnings.contains(&warning) {
+                    self.warnings.push(warning);
+                }
+            }
+        }
     }
 
     /// Reports nodes as isolated instead of down if the caller knows that they are running. Call

@@ -2,16 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use quorate_server::config::{KEYS, Key};
 use quorate_server::{NodeConfig, NodeGroup, RunningNode};
+use rustix::process::{Signal, getpid, kill_process};
 use tracing::{error, info};
 
 use crate::failure::Failure;
 use crate::logging;
 use crate::output::{self, Format};
 use crate::runtime;
+
+/// How long the process waits for its nodes to stop. Its ports are closed meanwhile. A node needs
+/// up to 7 seconds plus a flush, and the shipped service definitions allow at least a minute.
+const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// How long the exit handlers may run if a node has not stopped.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Run one node, or all nodes of a machine
 ///
@@ -126,28 +135,48 @@ fn run_nodes(configs: Vec<NodeConfig>) -> Result<(), Failure> {
             _ => Failure::new(error),
         })?;
         let mut stop = std::pin::pin!(stop);
-        let signal = loop {
+        let first_result = loop {
             tokio::select! {
                 (node, ended) = nodes.wait_for_any() => {
                     if count > 1 {
                         error!(node, "node exited, stopping colocated nodes");
                     }
-                    return ended.and(nodes.stop()).map_err(Failure::new);
+                    break ended;
                 }
                 _ = reload.recv() => nodes.iter().for_each(RunningNode::reload),
-                signal = &mut stop => break signal,
+                signal = &mut stop => {
+                    info!(signal, "shutting down");
+                    break Ok(());
+                }
             }
         };
-        info!(signal, "shutting down");
         let again = runtime::stop_signal()?;
         nodes.request_stop();
-        tokio::select! {
-            ended = nodes.wait_for_all() => ended.map_err(Failure::new),
-            signal = again => {
-                // Exit here instead of returning, because dropping a node would wait for it.
-                output::remark(&format!("error: received {signal} before shutdown completed"));
-                std::process::exit(1);
+        let reason = tokio::select! {
+            ended = nodes.wait_for_all() => return first_result.and(ended).map_err(Failure::new),
+            signal = again => format!("received {signal} before shutdown completed"),
+            () = tokio::time::sleep(SHUTDOWN_TIME_MAX) => {
+                let running = nodes.iter().filter(|node| !node.has_exited());
+                let names: Vec<&str> = running.map(RunningNode::name).collect();
+                format!(
+                    "shutdown timed out: {} did not stop within {}s; check the disk",
+                    names.join(", "),
+                    SHUTDOWN_TIME_MAX.as_secs()
+                )
             }
-        }
+        };
+        exit_without_nodes(&reason)
     })
+}
+
+/// Ends the process while nodes still run. Returning an error instead would drop them, which waits
+/// for them. To these nodes, the exit is a crash.
+fn exit_without_nodes(reason: &str) -> ! {
+    // RocksDB's exit handler joins its threads, which may be the ones that hang.
+    std::thread::spawn(|| {
+        std::thread::sleep(EXIT_TIME_MAX);
+        let _ = kill_process(getpid(), Signal::KILL);
+    });
+    output::remark(&format!("error: {reason}"));
+    std::process::exit(1)
 }

@@ -170,6 +170,7 @@ impl StatusArgs {
                             overview.check_availability(&status, &known);
                         }
                         if self.check_restart {
+                            overview.check_other_layouts(&status, &known.live, now_s);
                             overview.warnings.extend(growing_region_notice(&known.live));
                         }
                     }

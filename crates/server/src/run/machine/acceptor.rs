@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::error::TrySendError;
 
-use super::colocated::{ColocatedNode, ColocatedNodes};
+use super::colocated::ColocatedNodes;
 use super::serving::{Inbox, MachineInboxes};
 use crate::config::MachineAddresses;
 use crate::observe::metrics::MachineEncoder;
@@ -159,8 +159,9 @@ async fn next_connection(listener: &TcpListener) -> AcceptedConnection {
 }
 
 /// Gives a connection to the ready node with the fewest connections. If no node is ready, another
-/// running one gets it, so that probes, metrics and requests with small quorums still work. If none
-/// is running, the connection is closed.
+/// running one gets it, so that probes, metrics and requests with small quorums still work. Members
+/// come first then, because a removed node rejects all requests. If no node is running, the
+/// connection is closed.
 ///
 /// Returns the connection if the inboxes of all suitable nodes are full.
 fn hand_out(
@@ -171,17 +172,19 @@ fn hand_out(
     let running: Vec<_> = nodes
         .all()
         .iter()
-        .filter_map(ColocatedNode::active)
+        .filter_map(|node| Some((node.active()?, node.is_member())))
         .collect();
-    let (_, inbox) = running
+    let (.., inbox) = running
         .iter()
-        .filter_map(|node| Some((node, inbox(&node.inboxes)?)))
-        .filter(|(_, inbox)| !inbox.sender.is_closed())
-        .min_by_key(|(node, inbox)| {
+        .filter_map(|(node, is_member)| Some((node, *is_member, inbox(&node.inboxes)?)))
+        .filter(|(.., inbox)| !inbox.sender.is_closed())
+        .min_by_key(|(node, is_member, inbox)| {
+            let is_available = node.is_available();
             let is_full = inbox.sender.capacity() == 0;
             (
-                !node.is_available(),
+                !is_available,
                 !node.is_responsive(),
+                !is_available && !is_member,
                 is_full,
                 inbox.connections(),
             )

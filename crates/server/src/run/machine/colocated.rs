@@ -56,6 +56,11 @@ impl ColocatedNode {
         self.state().active.clone()
     }
 
+    /// Whether the node was in a layout when it last ran.
+    pub(super) fn is_member(&self) -> bool {
+        !self.state().is_outside_layouts
+    }
+
     /// Whether the node is running, responsive and ready. The error is the reason.
     pub(crate) fn ready(&self) -> Result<(), String> {
         let state = self.state();
@@ -188,11 +193,7 @@ impl ColocatedNodes {
     /// The nodes that count for readiness. A node that has left is never ready again, so it must
     /// not block a restart. If no node is a member, all count.
     fn members(&self) -> Vec<&ColocatedNode> {
-        let members: Vec<_> = self
-            .nodes
-            .iter()
-            .filter(|node| !node.state().is_outside_layouts)
-            .collect();
+        let members: Vec<_> = self.nodes.iter().filter(|node| node.is_member()).collect();
         if members.is_empty() {
             self.nodes.iter().collect()
         } else {
