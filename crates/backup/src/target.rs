@@ -7,6 +7,7 @@ use quorate_protocol::{
 };
 
 use crate::error::Error;
+use crate::lineage::HistoryId;
 use crate::manifest::{BucketManifest, Manifest};
 use crate::progress::Remarks;
 use crate::restore::{bucket_flags, quote};
@@ -219,9 +220,11 @@ impl RestoreTarget {
 /// Returns the flags of `quorate backup restore` that resume the restore of the bucket `name`.
 #[must_use]
 pub fn resume_flags(name: &str, source: &RestoreSource) -> String {
+    let history = HistoryId::from(source.cluster.clone());
     format!(
-        "--cluster {} --at {} {} --continue",
-        quote(&source.cluster),
+        "--cluster {} --history {} --at {} {} --continue",
+        quote(&history.cluster),
+        history.number,
         format_timestamp(source.started_ms),
         bucket_flags(&source.bucket, name)
     )

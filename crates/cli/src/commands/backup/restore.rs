@@ -170,10 +170,11 @@ impl RestoreArgs {
             let has_begun = progress.keys() > 0 || progress.keys_expected().is_some();
             if restored.is_err() && has_begun && !self.missing_only {
                 let cluster = history.short_cluster();
+                let number = history.number;
                 let flags = self.resume_flags();
                 remark(&format!(
                     "the buckets stay closed to clients; to resume, rerun with: --at {time} \
-                     --cluster {cluster} {flags}"
+                     --cluster {cluster} --history {number} {flags}"
                 ));
             }
             let restored = restored?;
