@@ -229,7 +229,7 @@ impl BucketCatalog {
                 "immutable bucket property: kind, consistency and group_by of '{name}' are fixed \
                  at creation; create a new bucket"
             )));
-        } else if self.protects_automatic_bucket(&current) {
+        } else if restore_source.is_none() && self.protects_automatic_bucket(&current) {
             return Err(Rejection::Conflict(format!(
                 "bucket '{name}' was created automatically, and its kind, consistency, group_by \
                  and keyspace are fixed; drop it first, or use another name"
