@@ -89,6 +89,7 @@ mod repair;
 mod replication;
 mod restarts;
 mod retirement;
+mod reverts;
 mod revocation;
 mod serial;
 mod shared_hosts;

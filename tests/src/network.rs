@@ -3,8 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 
-use quorate_shaper::Node;
-pub use quorate_shaper::{Link, Network};
+pub use quorate_shaper::{Link, Network, Node};
 use serde_json::Value as Json;
 
 use crate::cluster::Cluster;
