@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 use quorate_tests::checker::BOUND;
 use quorate_tests::release::{MEMBERS, releases, send, unpack};
@@ -247,10 +248,12 @@ fn a_creation_hides_no_acknowledged_put() {
     let token = cluster.first_token();
     let authorization = format!("Bearer {token}");
     let token = Some(token.as_str());
-    for round in 0..20 {
+    for round in 0..40 {
         let bucket = format!("b{round}");
         let write_until_created = |node: u16| {
             let url = cluster.url(node, &bucket, &node.to_string());
+            // Vary the start, so that some puts arrive after the creation has found no keys.
+            thread::sleep(Duration::from_micros(250) * round);
             assert!(wait_until(BOUND, || request("PUT", &url, token, "v").0 == 204));
             url
         };
@@ -262,7 +265,9 @@ fn a_creation_hides_no_acknowledged_put() {
                 ("Content-Type", "application/json"),
             ];
             let created = send("PUT", &url, &headers, r#"{"kind": "lww"}"#);
-            assert!(created.status().is_success(), "{created:?}");
+            // A conflict means that a put has created the bucket, which hides nothing.
+            let is_conflict = created.status() == 409;
+            assert!(created.status().is_success() || is_conflict, "{created:?}");
             for url in writers.map(|writer| writer.join().unwrap()) {
                 assert_eq!(request("GET", &url, token, ""), (200, "v".to_owned()));
             }
