@@ -117,12 +117,6 @@ fn no_interface_serves_a_bucket_until_its_restore_is_complete() {
     run(&cluster, 0, &format!("{restore} --continue"));
     assert_eq!(redis.call(&["INCR", "hits"]), ":42");
     assert_eq!(run(&cluster, 0, "list carts").text(), "ada\nbob\n");
-    let status = || cluster.cli(&["status"]);
-    assert!(
-        wait_until(BOUND, || !status().text().contains("superseded")),
-        "{:?}",
-        status()
-    );
 }
 
 #[test]

@@ -113,6 +113,25 @@ impl<'a> KeyRestore<'a> {
         )))
     }
 
+    /// Deletes the key from a closed bucket, with retries.
+    pub(crate) async fn delete(self) -> Result<Outcome, Error> {
+        let mut retries = RetryState::default();
+        while let Err(error) = self.delete_once().await {
+            if !retries.wait(&error).await {
+                let bucket = &self.target.name;
+                let context = format!("failed to delete key '{}' in bucket '{bucket}'", self.key);
+                return Err(Error::cluster(context)(error));
+            }
+        }
+        Ok(Outcome::Deleted)
+    }
+
+    async fn delete_once(&self) -> Result<(), ClientError> {
+        let delete = self.bucket().delete(&self.key).options(self.read_options());
+        delete.w(Quorum::Majority).await?;
+        Ok(())
+    }
+
     /// Switches to oversized writes or smaller parts if that may avoid `error`. Returns whether
     /// anything changed.
     fn try_adapt_to_limits(&mut self, error: &ClientError) -> bool {
@@ -163,8 +182,7 @@ impl<'a> KeyRestore<'a> {
                     return Err(WriteError::Unsupported(reason.to_owned()));
                 }
                 Some(Remainder::Mismatch) => {
-                    let delete = self.bucket().delete(&self.key).options(self.read_options());
-                    delete.w(Quorum::Majority).await?;
+                    self.delete_once().await?;
                     has_deleted = true;
                     continue;
                 }

@@ -104,11 +104,13 @@ impl RunReader {
     }
 }
 
-/// A live key in a backup.
+/// A key in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BackupRecord {
     pub(crate) at: KeyPosition,
     pub(crate) version: u64,
+    /// Only [`MergeReader::with_deleted`] returns such keys.
+    pub(crate) is_deleted: bool,
     /// The content. `None` if it was not requested or cannot be read.
     pub(crate) content: Option<BackupPayload>,
 }
@@ -119,6 +121,8 @@ pub(crate) struct MergeReader {
     runs: Vec<RunReader>,
     /// Whether to read each key's values in addition to the key index.
     with_contents: bool,
+    /// Whether to return the keys that the newest run records as deleted.
+    with_deleted: bool,
     /// The files that could not be read.
     pub(crate) damaged: Vec<FileInfo>,
 }
@@ -129,6 +133,7 @@ impl MergeReader {
             repository: repository.clone(),
             runs: runs.iter().map(RunReader::new).collect(),
             with_contents,
+            with_deleted: false,
             damaged: Vec::new(),
         }
     }
@@ -139,6 +144,12 @@ impl MergeReader {
             run.files
                 .retain(|file| file.buckets.iter().any(|bucket| is_wanted(bucket)));
         }
+        self
+    }
+
+    /// Selects whether [`MergeReader::next`] also returns deleted keys.
+    pub(crate) fn with_deleted(mut self, with_deleted: bool) -> Self {
+        self.with_deleted = with_deleted;
         self
     }
 
@@ -175,6 +186,7 @@ impl MergeReader {
                     key: entry.key.clone(),
                 },
                 version: entry.version,
+                is_deleted: entry.is_deleted,
                 content: None,
             };
             let is_live = !entry.is_deleted && is_wanted(bucket);
@@ -206,7 +218,7 @@ impl MergeReader {
                     run.advance();
                 }
             }
-            if is_live {
+            if is_live || (self.with_deleted && is_wanted(&found.at.bucket)) {
                 return Ok(Some(BackupRecord { content, ..found }));
             }
         }

@@ -152,6 +152,8 @@ pub(crate) enum Outcome {
     Written,
     Present,
     Expired,
+    /// The backup records the key as deleted, and the bucket no longer has it.
+    Deleted,
     /// The key could not be written, for this reason.
     Rejected(String),
 }
@@ -191,6 +193,7 @@ impl RestoreCounters<'_> {
                 }
             }
             Ok(Outcome::Expired) => restored.expired += 1,
+            Ok(Outcome::Deleted) => return done.bytes,
             Ok(Outcome::Rejected(reason)) => {
                 self.with_rejections.insert(done.target.source.clone());
                 restored.rejected_count += 1;
@@ -311,7 +314,9 @@ pub async fn restore(
     let is_wanted = |bucket: &str| targets.contains_key(bucket);
     let mut keys = manifest
         .merge_reader(repository, true)
-        .retain_buckets(is_wanted);
+        .retain_buckets(is_wanted)
+        // A run that lacked a file may have written a key that this file records as deleted.
+        .with_deleted(options.continues);
     let mut writing: JoinSet<WriteCompletion> = JoinSet::new();
     let mut bytes_in_flight = 0;
     while let Some(found) = keys.next(|b| is_wanted(b) && !tally.has_failed(b)).await? {
@@ -320,11 +325,17 @@ pub async fn restore(
                 continue;
             }
             tally.restored.unmatched.remove_matches(&found.at.key);
+            // The value may be outdated, and a later run could not replace it in a live bucket.
+            let mut damaged = keys.damaged.iter().flat_map(|file| &file.buckets);
+            if damaged.any(|bucket| *bucket == found.at.bucket) {
+                continue;
+            }
         }
-        let Some(content) = found.content else {
+        if found.content.is_none() && !found.is_deleted {
             continue; // Its file is damaged.
-        };
-        let bytes = content.bytes();
+        }
+        let content = found.content;
+        let bytes = content.as_ref().map_or(0, |content| content.bytes());
         while (writing.len() >= IN_FLIGHT_MAX || bytes_in_flight + bytes > BYTES_IN_FLIGHT_MAX)
             && let Some(done) = writing.join_next().await
         {
@@ -341,9 +352,11 @@ pub async fn restore(
         let key = found.at.key;
         // Spawning starts the write immediately, whereas a plain future would wait to be polled.
         writing.spawn(async move {
-            let outcome = KeyRestore::new(client, &target, key.clone())
-                .run(&*clock, content)
-                .await;
+            let restore = KeyRestore::new(client, &target, key.clone());
+            let outcome = match content {
+                Some(content) => restore.run(&*clock, content).await,
+                None => restore.delete().await,
+            };
             WriteCompletion {
                 target,
                 key,
@@ -443,6 +456,7 @@ async fn prepare_targets(
                 continue;
             }
             Some(_) if options.continues => bucket.resume(remarks).await,
+            None if options.continues => bucket.begin_unreached(remarks).await,
             _ => bucket.begin(remarks).await,
         };
         let error = match prepared {

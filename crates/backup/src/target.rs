@@ -13,9 +13,7 @@ use crate::progress::Remarks;
 use crate::restore::{bucket_flags, quote};
 use crate::retries::RetryState;
 use crate::settings::{overlap_warning, property};
-use crate::write::{
-    PreparedBucket, close_bucket, describe, has_keys, is_linearizable, missing_regions_hint,
-};
+use crate::write::{PreparedBucket, close_bucket, has_keys, is_linearizable, missing_regions_hint};
 
 /// How a restore keeps its writes apart from those of clients.
 #[derive(Clone, Copy)]
@@ -84,6 +82,24 @@ impl BucketRestore<'_> {
         }
         let closed = close_target(self.client, self.saved, &self.existing, self.source()).await?;
         self.closed_target(closed, false, remarks).await
+    }
+
+    /// Like [`BucketRestore::begin`], for a bucket that an interrupted restore has not reached. A
+    /// drop or a flush erases the traces of a restore, so this accepts only a first generation.
+    pub(crate) async fn begin_unreached(
+        &self,
+        remarks: &mut Remarks<'_>,
+    ) -> Result<RestoreTarget, Error> {
+        self.check_not_closed()?;
+        if self.existing.generation > 0 {
+            let name = &self.existing.name;
+            return Err(Error::Rejected(format!(
+                "cannot resume: bucket '{name}' may have been dropped or flushed since the restore \
+                 began; to restore it anyway, use {} without --continue",
+                bucket_flags(&self.saved.name, name)
+            )));
+        }
+        self.begin(remarks).await
     }
 
     /// Resumes an earlier restore. A quorum confirms that the bucket is still closed, because the
@@ -253,8 +269,7 @@ pub async fn set_restore_phase(
 /// Fails if a client wrote to the bucket between its emptiness check and its closing. The nodes
 /// retain such keys in the generation that the restore has replaced, where clients cannot see them.
 ///
-/// If that generation is empty on all replicas, this drops it. Otherwise `quorate status` keeps
-/// reporting it.
+/// That generation stays even if it looks empty, because fallbacks may still have hints for it.
 async fn check_replaced_generation(
     client: &Client,
     name: &str,
@@ -270,8 +285,7 @@ async fn check_replaced_generation(
         bucket.keys().options(options).limit(1).await
     };
     let mut found = list(Quorum::All).await;
-    let has_all_replicas = found.is_ok();
-    if !has_all_replicas {
+    if found.is_err() {
         found = list(Quorum::Each).await;
     }
     match found {
@@ -293,14 +307,6 @@ async fn check_replaced_generation(
                 error,
             ));
         }
-    }
-    // An unused generation must stay, because a node that misses the restore may still write to it.
-    let was_used = describe(client, &replaced)
-        .await
-        .is_ok_and(|old| old.version > 0);
-    if has_all_replicas && was_used {
-        // Ignore a failure, which only leaves the note in `quorate status`.
-        let _ = bucket.manage(BucketAction::Drop).await;
     }
     Ok(())
 }

@@ -203,6 +203,11 @@ async fn a_restore_that_is_continued_after_a_repair_replaces_older_values() {
         people.map("ada").counter("visits").add(1).await.unwrap();
         people.map("ada").register("name").set(name).await.unwrap();
         carts.put("ada", name).await.unwrap();
+        if name == "older" {
+            carts.put("eve", name).await.unwrap();
+        } else {
+            carts.delete("eve").await.unwrap();
+        }
         earlier_files = destination.files();
         destination.back_up(&old).await;
     }
@@ -214,8 +219,20 @@ async fn a_restore_that_is_continued_after_a_repair_replaces_older_values() {
     std::fs::write(&file, vec![0; intact.len()]).unwrap();
     let mut options = RestoreOptions::default();
     let damaged = destination.restore_latest(&new, &options).await;
-    assert_eq!(damaged.keys, 2, "{damaged:?}");
+    assert_eq!(damaged.keys, 3, "{damaged:?}");
     assert_eq!(damaged.closed, ["carts", "people"]);
+
+    // A live bucket gets no value that the damaged file may have replaced.
+    let missing_only = RestoreOptions {
+        buckets: Some([("carts".to_owned(), "carts".to_owned())].into()),
+        missing_only: Some(quorate_backup::KeySelection {
+            keys: ["eve".to_owned()].into(),
+            ..Default::default()
+        }),
+        ..RestoreOptions::default()
+    };
+    let undone = destination.restore_latest(&old, &missing_only).await;
+    assert!(undone.keys == 0 && !undone.is_complete(), "{undone:?}");
 
     std::fs::write(&file, intact).unwrap();
     options.continues = true;

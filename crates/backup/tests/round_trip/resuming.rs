@@ -96,6 +96,23 @@ async fn an_opened_bucket_is_not_resumed() {
 }
 
 #[tokio::test]
+async fn a_resumption_does_not_undo_a_drop() {
+    let source = Cluster::start(1);
+    let old = client_of(&source);
+    let other = old.ensure_bucket("c").await.unwrap();
+    other.put("key", "value").await.unwrap();
+    let backup = backed_up_counters(&source).await;
+    let cluster = Cluster::start(3);
+    let client = client_of(&cluster);
+    backup.interrupt_after_first_key(&client).await;
+    client.drop_bucket("c").await.unwrap();
+
+    let resumed = backup.restore(&client, &resuming()).await.unwrap();
+    assert!(resumed.left_out["c"].contains("dropped"), "{resumed:?}");
+    assert_eq!(totals(&client).await, [41; 4]);
+}
+
+#[tokio::test]
 async fn a_restore_is_resumed_only_from_its_own_backup() {
     let cluster = Cluster::start(1);
     let client = client_of(&cluster);
