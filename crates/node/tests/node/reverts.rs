@@ -111,6 +111,11 @@ fn restarted_peer_detects_a_revert_by_commit_numbers() {
     c.run_for(2 * SECOND);
     revert(&mut c, 0, running());
     c.restart(1, usize::MAX);
+    // The node passes the forgotten commit number, and reports that on its dead connections.
+    for index in 0..20 {
+        c.submit(0, put(&format!("other-{index}"), "lost"));
+    }
+    c.run_for(2 * SECOND);
 
     assert!(greet(&mut c, 1, 0));
 }

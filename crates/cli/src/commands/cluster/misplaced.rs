@@ -51,8 +51,9 @@ pub(super) async fn check_addresses(config: &ClientConfig, layout: &Layout) -> R
         return Ok(());
     }
     Err(Failure::new(format!(
-        "nodes not at their layout address: {}\nThe new feature level would refuse them. Record \
-         their addresses, and retry:\nquorate cluster move {}",
+        "nodes not found at their layout address: {}\nThe new feature level would refuse them. If \
+         this host cannot reach those addresses, run the command on a node's machine. Otherwise \
+         record the new addresses, and retry:\nquorate cluster move {}",
         names.join(", "),
         arguments.join(" ")
     )))

@@ -38,6 +38,10 @@ use crate::time::Time;
 /// guaranteed to be detected.
 const STORE_WITHIN: Duration = Duration::from_millis(500);
 
+/// How many commit numbers are kept per peer. The latest one would not do: a reverted node keeps
+/// reporting on a dead connection for a few seconds, and may pass the number that the peer has.
+const REPORTS_KEPT: usize = 16;
+
 /// The peers that may remember this node's commit number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct VerifierSet {
@@ -70,8 +74,8 @@ pub(crate) struct RollbackDetector {
     verifiers: Option<VerifierSet>,
     /// The peers that have reported the commit number that they remember for this node.
     responders: BTreeSet<NodeId>,
-    /// The highest commit number that this run has sent to each peer.
-    reported: SmallMap<NodeId, u64>,
+    /// The latest commit numbers that this run has sent to each peer, in ascending order.
+    reported: SmallMap<NodeId, VecDeque<u64>>,
     /// See [`RollbackDetector::state`]. It never regresses, because nodes that join later know
     /// nothing about earlier commits.
     state: LifecycleState,
@@ -159,7 +163,13 @@ impl RollbackDetector {
 
     /// Records that [`RollbackDetector::commit_report`] is sent to a peer.
     pub(crate) fn record_report_to(&mut self, peer: NodeId) {
-        self.reported.insert(peer, self.durable);
+        let reported = self.reported.entry(peer).or_default();
+        if reported.back() != Some(&self.durable) {
+            reported.push_back(self.durable);
+        }
+        if reported.len() > REPORTS_KEPT {
+            reported.pop_front();
+        }
     }
 
     /// Returns the commit numbers that this node remembers for a peer. The caller adds the request.
@@ -176,12 +186,11 @@ impl RollbackDetector {
     /// reported. Then the process has gone back in time (rule R20). Unlike its memory of requests,
     /// this evidence outlasts restarts of both nodes.
     pub(crate) fn has_forgotten_commit(&self, peer: NodeId, hello: &Hello) -> bool {
-        let reported = if hello.run == self.open {
-            self.reported.get(&peer).copied().unwrap_or(0)
-        } else {
-            0
-        };
-        self.responders.contains(&peer) && hello.commit > self.base.max(reported)
+        let may_have_been_reported = hello.run == self.open
+            && self.reported.get(&peer).is_some_and(|reported| {
+                Some(&hello.commit) < reported.front() || reported.contains(&hello.commit)
+            });
+        self.responders.contains(&peer) && hello.commit > self.base && !may_have_been_reported
     }
 
     /// The highest commit number that this node remembers for a peer.

@@ -23,6 +23,8 @@ pub(super) struct Link {
     pub(super) opened_at: Instant,
     /// The name in the certificate, if the peer is a client.
     pub(super) credential: Option<Arc<str>>,
+    /// Whether the peer is a node whose hello has not arrived yet.
+    pub(super) awaits_hello: bool,
 }
 
 /// All open connections.
@@ -42,6 +44,12 @@ pub(super) struct Connections {
 impl Connections {
     pub(super) fn get(&self, id: ConnectionId) -> Option<&Link> {
         self.links.get(&id)
+    }
+
+    pub(super) fn set_awaits_hello(&mut self, id: ConnectionId, awaits_hello: bool) {
+        if let Some(link) = self.links.get_mut(&id) {
+            link.awaits_hello = awaits_hello;
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&ConnectionId, &Link)> {
@@ -139,6 +147,7 @@ impl Connections {
                 sender,
                 opened_at: Instant::now(),
                 credential,
+                awaits_hello: false,
             },
         );
     }

@@ -2,8 +2,7 @@
 //! detects that it was reverted to a snapshot (rule R20).
 //!
 //! *Invariant:* a node sends no data before it has checked its peer's hello. On an outbound
-//! connection, it waits for the hello. On an inbound one, it only responds to requests, which
-//! follow the hello on the same stream.
+//! connection, it waits for the hello. On an inbound one, it rejects requests that overtake it.
 
 use std::time::Instant;
 
@@ -35,6 +34,7 @@ impl Driver {
             // The peer's version knows no hello.
             return self.use_if_dialled(id);
         }
+        self.connections.set_awaits_hello(id, true);
         let _ = self.send_frame(id, self.node.hello_for(node).encode());
     }
 
@@ -43,6 +43,7 @@ impl Driver {
         let Some(&Identity::Node(node)) = peer else {
             return self.close_for_violation(id, "unexpected hello on a client connection");
         };
+        self.connections.set_awaits_hello(id, false);
         self.handle_input(Input::Hello(NodeId(node), hello));
         if !self.node.has_reverted() {
             return self.use_if_dialled(id);

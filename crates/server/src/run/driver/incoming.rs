@@ -9,7 +9,7 @@ use quorate_gateway::RequestSource;
 use quorate_node::Input;
 use quorate_protocol::{
     AddressMessage, CertificateMessage, CertificateResponse, Flow, Hello, Message, Rejection,
-    ReplicaRequest, Request, Response,
+    ReplicaReply, ReplicaRequest, Request, Response,
 };
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
@@ -85,6 +85,11 @@ impl Driver {
             return;
         }
         match (&link.direction, message) {
+            // Large and background requests have their own streams, and can overtake the hello.
+            (_, Message::Replica(request, ..)) if link.awaits_hello => {
+                let rejected = ReplicaReply::Rejected(Rejection::Overloaded);
+                let _ = self.send_frame(id, Message::Reply(request, rejected).encode());
+            }
             (
                 Direction::Dialled(NodeId(node)) | Direction::Accepted(Identity::Node(node)),
                 Message::Response(_, Response::Revocations(revoked)),

@@ -221,7 +221,7 @@ impl Dialback {
             Err(refusal @ Refusal::Duplicate(_)) => {
                 tracing::warn!("{refusal}");
                 self.own_address
-                    .send_modify(|own| own.on_refused(&refusal.to_string()));
+                    .send_modify(|own| own.on_refused(node, &refusal.to_string()));
             }
             _ => self.confirm_own_address(),
         }
@@ -239,8 +239,8 @@ impl Dialback {
             return;
         }
         self.own_address.send_modify(|own| match error {
-            None => *own = OwnAddress::Confirmed,
-            Some(ClaimError::Refused(reason)) => own.on_refused(reason),
+            None => own.on_accepted(peer),
+            Some(ClaimError::Refused(reason)) => own.on_refused(peer, reason),
             Some(ClaimError::Connection(_)) => own.on_unreachable(peer),
         });
     }
@@ -267,7 +267,7 @@ impl Dialback {
     pub(crate) async fn wait_for_confirmation(&self) {
         if self.book().is_enforced() {
             let mut own_address = self.own_address.subscribe();
-            let confirmed = own_address.wait_for(|own| *own == OwnAddress::Confirmed);
+            let confirmed = own_address.wait_for(OwnAddress::is_confirmed);
             let _ = confirmed.await;
         }
     }

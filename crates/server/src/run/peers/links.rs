@@ -405,12 +405,18 @@ async fn read(
     first: Vec<Bytes>,
 ) {
     let (sender, mut receiver) = connection.split();
+    let verified_address = sender.remote_address();
     let gossip = transport.exchange_gossip(id, &sender, receiver.datagrams());
     let frames = async {
         if !first.is_empty() && !events.push_frames(id, first).await {
             return false;
         }
         while let Some(frames) = receiver.recv().await {
+            // QUIC lets a connection migrate, so a copy with memory could continue one.
+            if sender.remote_address() != verified_address {
+                sender.close("peer address changed");
+                break;
+            }
             if !events.push_frames(id, frames).await {
                 return false;
             }

@@ -13,24 +13,55 @@ use quorate_ring::NodeId;
 pub(crate) enum OwnAddress {
     /// No peer has responded. The first dials to these peers have failed.
     Unknown(BTreeSet<NodeId>),
-    /// A peer has refused this process for this reason, and none has accepted it.
+    /// A peer has refused this process for this reason, and none accepts it.
     Refused(String),
-    /// This process was found at its address. That is final, because a peer that refuses it later
-    /// may have missed a move.
+    /// Peers have found this process at its address, and these have accepted its latest dial. One
+    /// refusal does not undo that, because the peer may have missed a move. But a copy that
+    /// includes the memory begins in this state, and every peer refuses it.
+    Accepted(BTreeSet<NodeId>),
+    /// An operator or this process itself has found it at its address.
     Confirmed,
 }
 
 impl OwnAddress {
-    pub(crate) fn on_unreachable(&mut self, peer: NodeId) {
-        if let OwnAddress::Unknown(unreachable) = self {
-            unreachable.insert(peer);
+    pub(crate) fn on_accepted(&mut self, peer: NodeId) {
+        match self {
+            OwnAddress::Accepted(peers) => {
+                peers.insert(peer);
+            }
+            _ => *self = OwnAddress::Accepted([peer].into()),
         }
     }
 
-    pub(crate) fn on_refused(&mut self, reason: &str) {
-        if *self != OwnAddress::Confirmed {
+    pub(crate) fn on_unreachable(&mut self, peer: NodeId) {
+        match self {
+            OwnAddress::Unknown(unreachable) => {
+                unreachable.insert(peer);
+            }
+            OwnAddress::Accepted(peers) => {
+                peers.remove(&peer);
+            }
+            OwnAddress::Refused(_) | OwnAddress::Confirmed => {}
+        }
+    }
+
+    pub(crate) fn on_refused(&mut self, peer: NodeId, reason: &str) {
+        let is_still_confirmed = match self {
+            OwnAddress::Accepted(peers) => {
+                peers.remove(&peer);
+                !peers.is_empty()
+            }
+            OwnAddress::Confirmed => true,
+            OwnAddress::Unknown(_) | OwnAddress::Refused(_) => false,
+        };
+        if !is_still_confirmed {
             *self = OwnAddress::Refused(reason.to_owned());
         }
+    }
+
+    /// Whether this process is known to run at its node's address.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        matches!(self, OwnAddress::Accepted(_) | OwnAddress::Confirmed)
     }
 
     /// Whether a first dial to one of `peers` may still reveal something. Without peers, the
@@ -62,13 +93,26 @@ mod tests {
     #[test]
     fn a_refusal_outlasts_failed_dials_but_does_not_undo_a_confirmation() {
         let mut own = OwnAddress::Unknown(BTreeSet::new());
-        own.on_refused("copy");
+        own.on_refused(PEERS[0], "copy");
         own.on_unreachable(PEERS[0]);
         assert_eq!(own, OwnAddress::Refused("copy".to_owned()));
         assert!(!own.is_pending(&PEERS));
 
         own = OwnAddress::Confirmed;
-        own.on_refused("copy");
+        own.on_refused(PEERS[0], "copy");
         assert_eq!(own, OwnAddress::Confirmed);
+    }
+
+    #[test]
+    fn a_copy_with_memory_is_refused_once_no_peer_accepts_it() {
+        let mut own = OwnAddress::Unknown(BTreeSet::new());
+        for peer in PEERS {
+            own.on_accepted(peer);
+        }
+        own.on_unreachable(PEERS[0]);
+        own.on_refused(PEERS[0], "copy");
+        assert!(own.is_confirmed());
+        own.on_refused(PEERS[1], "copy");
+        assert_eq!(own, OwnAddress::Refused("copy".to_owned()));
     }
 }
