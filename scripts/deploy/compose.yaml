@@ -26,6 +26,8 @@ x-node: &node
     # Plain HTTP. Clients still need a token. This command copies the first one:
     # docker compose cp node-1:/var/lib/quorate/cluster/client/token.header .
     QUORATE_HTTP_INSECURE: "true"
+    # Without tokens, other containers can use only these names in URLs.
+    QUORATE_HTTP_HOSTS: node-1,node-2,node-3,node-4
     # Per node. Otherwise each container takes the whole memory of the machine for its own.
     QUORATE_MEMORY_BYTES: 1 GiB
   restart: unless-stopped

@@ -307,6 +307,11 @@ fn data_of_an_earlier_release_requires_both_settings() {
             "--check-config",
         ];
         let _ = server(&both).expect(0);
+        let mut enroll = quorate_tests::quorate_command();
+        enroll.arg("enroll").arg(cluster.dir().join("cluster"));
+        let refused = quorate_tests::run(enroll.args(["--name", "new", "--host", "127.0.0.1"]));
+        assert_ne!(refused.code, Some(0));
+        assert_says(&refused.stderr, "auto_create_buckets = false");
         assert!(before == read_tree(cluster.dir()), "a file was changed");
     }
 }

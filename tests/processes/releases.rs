@@ -310,6 +310,24 @@ impl<'a> Sample<'a> {
 
     /// The files that no running node reads are still usable.
     fn check_cluster_directory(&self) {
+        // Follow the upgrade step for the changed defaults.
+        for entry in std::fs::read_dir(self.cluster.dir().join("cluster")).unwrap() {
+            let path = entry.unwrap().path();
+            let is_config = path.extension().is_some_and(|suffix| suffix == "toml");
+            if !is_config || path.ends_with("client.toml") {
+                continue;
+            }
+            let mut text = std::fs::read_to_string(&path).unwrap();
+            for (key, value) in [
+                ("http_authentication", "none"),
+                ("auto_create_buckets", "true"),
+            ] {
+                if !text.lines().any(|line| line.starts_with(key)) {
+                    text.insert_str(0, &format!("{key} = \"{value}\"\n"));
+                }
+            }
+            std::fs::write(path, text).unwrap();
+        }
         for line in [
             "server --config cluster/machine-1.toml --check-config",
             "cluster plan --join cluster/machine-1.json",

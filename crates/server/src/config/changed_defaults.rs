@@ -21,9 +21,24 @@ const CHANGED_DEFAULTS: &[ChangedDefault] = &[
     ChangedDefault {
         key: "auto_create_buckets",
         choices: "false (the new default: new buckets must be created) or true (as before: a \
-                  write creates its bucket)",
+                  write creates its bucket; keep this while you may roll back)",
     },
 ];
+
+impl ChangedDefault {
+    fn describe(&self) -> String {
+        format!("{} = {}", self.key, self.choices)
+    }
+}
+
+/// Describes the changed defaults that these lines of TOML do not set, each with its values.
+pub(crate) fn missing_explicit_settings(lines: &str) -> Vec<String> {
+    CHANGED_DEFAULTS
+        .iter()
+        .filter(|changed| !lines.lines().any(|line| line.starts_with(changed.key)))
+        .map(ChangedDefault::describe)
+        .collect()
+}
 
 impl MergedSettings<'_> {
     /// Returns the changed defaults that are in effect, because no source sets their keys.
@@ -43,7 +58,7 @@ pub(super) fn check(node: &NodeConfig) -> Result<(), ConfigError> {
     let settings = node
         .changed_defaults
         .iter()
-        .map(|changed| format!("{} = {}", changed.key, changed.choices))
+        .map(|changed| changed.describe())
         .collect();
     Err(ConfigError::ChangedDefaults {
         config: node.file.clone(),

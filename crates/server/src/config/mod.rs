@@ -34,6 +34,7 @@ use std::path::Path;
 use quorate_ring::{Layout, NodeSpec};
 
 pub use backups::BackupConfig;
+pub(crate) use changed_defaults::missing_explicit_settings;
 pub use check::ValidatedConfig;
 pub(crate) use editor::{ConfigEditor, NodeAddresses};
 pub use error::{ConfigError, SettingSource};

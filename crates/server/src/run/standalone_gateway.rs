@@ -154,10 +154,10 @@ impl StandaloneGateway {
         let mut denied_since = None;
         while self.cluster.requires_token && !self.cluster.access.is_loaded() {
             let read = access::read(&send_request, None).await;
-            if let Err(Response::Rejected(Rejection::PermissionDenied(_))) = read
+            if let Err(Response::Rejected(denied @ Rejection::PermissionDenied(_))) = read
                 && denied_since.get_or_insert_with(Instant::now).elapsed() >= DENIED_TIME_MAX
             {
-                return Err(StartError::CannotCheckTokens);
+                return Err(StartError::CannotCheckTokens(denied.to_string()));
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

@@ -48,11 +48,11 @@ pub enum StartError {
     FeatureLevel(String),
     /// A gateway requires tokens, but may not read the credentials.
     #[error(
-        "cannot check tokens: the gateway's certificate lacks the role 'metrics'; reissue it with \
-         that role for http_authentication = \"token\" (the default), or set it to \"none\" to \
-         give the certificate's roles to anyone who can connect"
+        "cannot check tokens: {0}; the gateway's certificate needs the role 'metrics' for \
+         http_authentication = \"token\" (the default), or set it to \"none\" to give the \
+         certificate's roles to anyone who can connect"
     )]
-    CannotCheckTokens,
+    CannotCheckTokens(String),
     /// The storage failed.
     #[error(transparent)]
     Storage(#[from] StorageError),

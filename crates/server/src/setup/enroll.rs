@@ -15,10 +15,11 @@ use super::files::{
     ClusterFiles, InitError, NODE_REGISTRY_DIR, NodeFiles, create_staging_dir, io_error, move_into,
     read_json, register_node, write_client, write_identity, write_json,
 };
+use super::first_token;
 use super::init::{addresses, check_name};
 use super::machine_port::UsedPorts;
 use super::members::Membership;
-use crate::config::{read_machine_ports, read_shared_settings};
+use crate::config::{missing_explicit_settings, read_machine_ports, read_shared_settings};
 
 /// The node to enroll.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -263,6 +264,16 @@ fn inherited_settings(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitErro
     }
     let settings =
         read_shared_settings(&files).map_err(|error| InitError::Options(error.to_string()))?;
+    // The new node has no old data, so nothing else would keep it from using other defaults.
+    let missing = missing_explicit_settings(&settings);
+    if !missing.is_empty() && !first_token::was_created(dir) {
+        return Err(InitError::Options(format!(
+            "explicit settings required: the cluster is from a version before 0.4.0, which had \
+             other defaults; set {} in the node configurations in {}",
+            missing.join(" and "),
+            dir.display()
+        )));
+    }
     Ok(format!("# Inherited from the existing nodes.\n{settings}"))
 }
 

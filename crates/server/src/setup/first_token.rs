@@ -25,6 +25,11 @@ pub(crate) fn save(dir: &Path, first: &FirstToken, token: &str) -> Result<(), In
     )
 }
 
+/// Whether a cluster directory was created with a first token, as since 0.4.0.
+pub(crate) fn was_created(dir: &Path) -> bool {
+    dir.join("ca").join(HASH_FILE).exists() || dir.join(TOKEN_FILE).exists()
+}
+
 /// Reads the hash from the CA's directory. A cluster from before 0.4.0 has none.
 pub(crate) fn load(ca: &Path) -> Result<Option<FirstToken>, InitError> {
     let path = ca.join(HASH_FILE);
