@@ -148,6 +148,13 @@ fn a_copy_of_a_single_node_sends_no_client_to_the_original() {
     run(&copy, 0, &move_all_command(&copy, 1));
     run(&copy, 0, "delete b a");
     assert_has_keys(&original, "original");
+
+    // Neither configuration can move the node of the other cluster, or be redirected to it.
+    for (own, other) in [(&original, &copy), (&copy, &original)] {
+        let refusal = run(own, 1, &move_all_command(other, 1));
+        assert_says(&refusal, "another copy of this cluster");
+    }
+    assert_has_keys(&original, "original");
 }
 
 #[test]

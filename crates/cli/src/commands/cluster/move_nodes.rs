@@ -48,6 +48,7 @@ impl MoveArgs {
         runtime::block_on(async {
             let mut sessions = Sessions::new(&config)?;
             let plan = self.plan(&mut sessions).await?;
+            check_cluster(&plan, &config)?;
             check_nodes(&plan, &mut sessions, &config).await?;
             let missed = announce(&plan, &mut sessions).await?;
             let version = match plan.request() {
@@ -117,6 +118,27 @@ impl MoveArgs {
             sessions.open(addresses).await;
         }
     }
+}
+
+/// Checks that the nodes at the new addresses belong to the cluster that the configuration names. A
+/// cluster and its copy accept the same credentials, and differ only in their addresses.
+fn check_cluster(plan: &MovePlan, config: &ClientConfig) -> Result<(), Failure> {
+    let is_endpoint = |address| config.endpoints.contains(address);
+    let has_endpoint = plan
+        .nodes
+        .iter()
+        .any(|node| is_endpoint(&node.spec.quic) || is_endpoint(&node.address));
+    if has_endpoint {
+        return Ok(());
+    }
+    let members: Vec<&str> = plan.nodes.iter().map(|node| &*node.spec.quic).collect();
+    Err(Failure::new(format!(
+        "the new address may belong to another copy of this cluster: its members are at {}, and \
+         the configured endpoints are {}\nIf this is the right cluster, repeat the command with \
+         --endpoint and the address of one of its members.",
+        members.join(", "),
+        config.endpoints.join(", ")
+    )))
 }
 
 /// Checks that each named node runs at its new address, and no other process at its old one.
