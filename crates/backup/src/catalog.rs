@@ -64,9 +64,19 @@ impl<'a> History<'a> {
         match at_ms {
             None => backups.next_back(),
             Some(at_ms) => backups
-                .filter(|backup| backup.started_ms <= at_ms)
+                .filter(|backup| backup.started_ms <= at_ms && !self.has_lost_race(backup))
                 .max_by_key(|backup| backup.started_ms),
         }
+    }
+
+    /// Whether a backup that started later has completed concurrently, with the same number. That
+    /// one continues the history, so this one may be a copy's.
+    fn has_lost_race(&self, backup: &Manifest) -> bool {
+        self.backups.iter().any(|other| {
+            other.history == backup.history
+                && other.number == backup.number
+                && other.started_ms > backup.started_ms
+        })
     }
 
     pub(crate) fn contains(&self, backup: &Manifest) -> bool {

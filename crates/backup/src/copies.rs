@@ -278,6 +278,28 @@ async fn the_unfinished_backup_of_a_copy_is_neither_awaited_nor_resumed() {
 }
 
 #[tokio::test]
+async fn concurrent_backups_of_original_and_copy_are_restored_from_their_own_histories() {
+    let to = Location::new();
+    let original = Cluster::start(1);
+    to.store(&original, "a").await;
+    let copy = copy_of(&original).await;
+    // Neither backup sees the other's manifest before it saves its own.
+    let mut racing = to.store(&copy, "copy-1").await;
+    to.interrupt(racing.clone()).await;
+    to.store(&original, "b").await;
+    racing.save(&to.0, COMPLETE).await.unwrap();
+    to.store(&copy, "copy-2").await;
+
+    let catalog = BackupCatalog::load(&to.0).await.unwrap();
+    let mut values = Vec::new();
+    for history in catalog.histories() {
+        let backup = history.latest(Some(racing.started_ms)).unwrap();
+        values.push(to.value_in(backup).await);
+    }
+    assert_eq!(values, ["a", "copy-1"]);
+}
+
+#[tokio::test]
 async fn a_cluster_that_cannot_write_keeps_its_history() {
     let to = Location::new();
     let cluster = Cluster::start(1);
