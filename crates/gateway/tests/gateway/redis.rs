@@ -9,8 +9,8 @@ use quorate_gateway::{
     AccessRules, Backend, BoxFuture, Limits, RedisFrontend, RedisStats, SharedRedisState,
 };
 use quorate_protocol::{
-    BucketAction, BucketRequest, Consistency, Header, KeyResponse, QuorumTimeout, Rejection,
-    Request, Response,
+    BucketAction, BucketRequest, Consistency, Header, KeyResponse, MissingBucketCause,
+    MissingResource, QuorumTimeout, Rejection, Request, Response,
 };
 use quorate_redis::Reply;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -175,6 +175,11 @@ async fn the_first_write_creates_its_database_only_automatically() {
 #[tokio::test]
 async fn a_write_does_not_create_a_dropped_database() {
     let frontend = without_database(false).await;
+    // After two lookups, the node refuses the automatic creation.
+    let dropped = MissingResource::Bucket("redis-0".to_owned(), MissingBucketCause::Dropped);
+    let refusal = Response::Rejected(Rejection::NotFound(dropped));
+    let lookups = frontend.store.calls().len() + 2;
+    frontend.store.script_after(lookups, refusal);
     let replies = frontend.send_request("SET k v\r\nQUIT\r\n").await;
     assert!(replies.starts_with("-ERR bucket not found"), "{replies}");
     let calls = frontend.store.calls();
