@@ -157,7 +157,7 @@ fn protocol_imports_follow_the_layers() {
         "request response",
         "bounded",
         "message",
-        "certificates hello",
+        "addresses certificates hello",
     ];
     assert_layers("protocol", &[], layers);
 }

@@ -82,6 +82,8 @@ fn write_between_a_revert_and_its_detection_replaces_nothing() {
     c.settle();
 
     assert!(greet(&mut c, 2, 0));
+    // The driver closes all connections, so the node cannot forward this put.
+    c.close_links(0);
     assert!(matches!(
         c.rejected(0, put("late", "v").with(w(1))),
         Rejection::Draining
