@@ -179,7 +179,10 @@ async fn run(
     let unfinished = list_manifests(repository, UNFINISHED).await?;
     let catalog = BackupCatalog::load(repository).await?;
     let scope = Scope::new(&catalog, options.history)?;
-    let dropped = options.history.filter(|_| policy.is_none());
+    let dropped = match policy {
+        Some(_) => None,
+        None => options.history,
+    };
     if dropped.is_some() && scope.others.is_empty() {
         return Err(Error::Rejected(
             "cannot drop the only history of a cluster; use --keep to prune it".to_owned(),
