@@ -330,7 +330,10 @@ async fn a_backup_builds_on_one_whose_bucket_failed_halfway() {
     }
     let half = old.layout().partitions() / 2;
     let failing = proxy(&old, move |request| match request {
-        Request::List(list) if list.partition.is_some_and(|p| p.0 >= half) => Some(unavailable()),
+        Request::List(list) if list.bucket == "large" => {
+            let is_in_second_half = list.partition.is_some_and(|p| p.0 >= half);
+            is_in_second_half.then(unavailable)
+        }
         _ => None,
     });
     let partial = to.back_up(&failing).await;

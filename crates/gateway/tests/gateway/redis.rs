@@ -183,7 +183,8 @@ async fn a_write_does_not_create_a_dropped_database() {
     let replies = frontend.send_request("SET k v\r\nQUIT\r\n").await;
     assert!(replies.starts_with("-ERR bucket not found"), "{replies}");
     let calls = frontend.store.calls();
-    assert!(!calls.iter().any(|(_, sent)| sent.is_write()), "{calls:?}");
+    let is_key_write = |(_, sent): &(Header, Request)| matches!(sent, Request::Write(_));
+    assert!(!calls.iter().any(is_key_write), "{calls:?}");
 }
 
 #[tokio::test]

@@ -86,7 +86,7 @@ fn write_between_a_revert_and_its_detection_replaces_nothing() {
     c.close_links(0);
     assert!(matches!(
         c.rejected(0, put("late", "v").with(w(1))),
-        Rejection::Draining
+        Rejection::Recovering(_)
     ));
     recover(&mut c, 0);
     assert!(!c.is_written(lost));
