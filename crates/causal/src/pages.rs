@@ -101,6 +101,20 @@ impl PagedDotSet {
         }
     }
 
+    /// Removes the counters `first..=last` of `actor`. This rewrites all pages of that actor.
+    pub fn remove_interval(&mut self, actor: Actor, first: u64, last: u64) {
+        let mut remaining = self.intervals(actor);
+        if !remaining.remove(first, last) {
+            return;
+        }
+        let pages = self.actors.remove(&actor).unwrap_or_default();
+        self.changed
+            .extend(pages.into_keys().map(|start| (actor, start)));
+        if !remaining.is_empty() {
+            self.store_or_split_page((actor, 0), &remaining);
+        }
+    }
+
     /// Stores these intervals as one page, or splits them recursively if they do not fit.
     fn store_or_split_page(&mut self, id: PageId, intervals: &IntervalSet) {
         let (actor, start) = id;

@@ -47,6 +47,22 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
+    #[test]
+    fn removals_are_persisted(added in intervals(300), removed in intervals(20)) {
+        let mut paged = PagedDotSet::default();
+        let mut rows = BTreeMap::new();
+        paged.join(&set_of(&added));
+        for (actor, first, last) in &removed {
+            store(&mut paged, &mut rows);
+            paged.remove_interval(Actor(*actor), *first, *last);
+        }
+        store(&mut paged, &mut rows);
+        let mut expected = set_of(&added);
+        expected.subtract(&set_of(&removed));
+        prop_assert_eq!(&paged.to_set(), &expected);
+        prop_assert_eq!(load(&rows).to_set(), expected);
+    }
+
     /// The first rows do not fit their ids, so the set moves their dots into other pages.
     #[test]
     fn the_changed_pages_are_enough_to_store_the_set(old in intervals(300), new in intervals(500)) {

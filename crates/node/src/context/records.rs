@@ -72,6 +72,7 @@ impl NodeContext {
         if self.has_reverted() {
             return Err(Rejection::Draining.into());
         }
+        let last_dot = self.replica.last_created_dot(write.vnode);
         let written = match self.write_as_replica_or_fallback(write) {
             // The search for a first TTL must not fail a write that succeeds without it.
             Err(LocalWriteError::Rejected(_)) if write.discard_first_ttl_reads() => {
@@ -79,7 +80,7 @@ impl NodeContext {
             }
             result => result,
         }?;
-        self.record_unconfirmed_write(id, write);
+        self.record_unconfirmed_write(id, write, last_dot);
         Ok(written)
     }
 

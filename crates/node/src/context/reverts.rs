@@ -5,10 +5,11 @@
 //! the node believes that its peers are up, and stores client writes under dots that it has used
 //! before. No peer receives these writes, but they would replace acknowledged ones later. So the
 //! node remembers the keys that it has written since a monitored peer last replied, and discards
-//! their records when it detects a revert.
+//! their records and dots when it detects a revert.
 
 use std::collections::VecDeque;
 
+use quorate_causal::{Dot, DotRange};
 use quorate_protocol::{Hello, Message, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
@@ -34,6 +35,17 @@ struct UnconfirmedWrite {
     /// The latest request id at the time of the write. Any greater one was sent after the write.
     last_id: RequestId,
     key: OwnedKey,
+    /// The dots that the write has created, for any of its keys.
+    created: Option<DotRange>,
+}
+
+/// Returns the dots that a vnode has created after `before`, up to `last`.
+fn dots_between(before: Option<Dot>, last: Dot) -> Option<DotRange> {
+    let after = match before {
+        Some(before) if before.actor == last.actor => before.counter,
+        _ => 0,
+    };
+    (after < last.counter).then_some(DotRange { dot: last, after })
 }
 
 impl NodeContext {
@@ -101,19 +113,28 @@ impl NodeContext {
         while self.revert.unconfirmed.pop_front_if(is_confirmed).is_some() {}
     }
 
-    /// Records a client write for which this node has created dots.
-    pub(super) fn record_unconfirmed_write(&mut self, request: RequestId, write: &VnodeWrite) {
+    /// Records a client write that this node has applied. `before` is the last dot that its vnode
+    /// had created until then.
+    pub(super) fn record_unconfirmed_write(
+        &mut self,
+        request: RequestId,
+        write: &VnodeWrite,
+        before: Option<Dot>,
+    ) {
         // An isolated node accepts only writes that need no other machine. It may acknowledge them
         // for days, and they must stay.
         if self.revert.unconfirmed.len() >= UNCONFIRMED_MAX || !self.reaches_another_machine() {
             return;
         }
         let last_id = self.ledger.last_id();
+        let last_dot = self.replica.last_created_dot(write.vnode);
+        let created = last_dot.and_then(|last| dots_between(before, last));
         for key in &write.keys {
             self.revert.unconfirmed.push_back(UnconfirmedWrite {
                 request,
                 last_id,
                 key: (write.vnode, key.bucket, key.key.clone()),
+                created,
             });
         }
     }
@@ -141,7 +162,10 @@ impl NodeContext {
                 continue;
             }
             let is_replica = self.is_replica(vnode);
-            if let Err(rejection) = self.replica.discard_key(&write.key, is_replica) {
+            if let Err(rejection) = self
+                .replica
+                .discard_key(&write.key, write.created, is_replica)
+            {
                 log_warn!(
                     self,
                     "failed to discard a write that followed the revert; replace this node's disk",

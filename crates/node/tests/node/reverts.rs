@@ -95,6 +95,35 @@ fn write_between_a_revert_and_its_detection_replaces_nothing() {
     }
 }
 
+/// A dot that stayed in the dot clock would make the node take the acknowledged value for a removed
+/// one, and remove it with its next write to that key.
+#[test]
+fn dot_of_a_discarded_write_is_forgotten() {
+    let mut c = running();
+    let mut keys = c.keys_of_one_partition(3);
+    keys.retain(|key| key != KEY);
+    let snapshot = || {
+        let mut c = running();
+        c.store(0, put(&keys[0], "old").with(w(3)));
+        c
+    };
+    c.store(0, put(&keys[0], "old").with(w(3)));
+    c.store(0, put(&keys[1], "acknowledged"));
+    let dot = c.first_dot(0, &keys[1]);
+    revert(&mut c, 0, snapshot());
+    c.pass(SECOND / 1_000);
+    c.submit(0, put(&keys[0], "never acknowledged"));
+    c.settle();
+    assert_eq!(c.first_dot(0, &keys[0]), dot);
+
+    assert!(greet(&mut c, 1, 0));
+    let clock = c.nodes[0].inspect().dot_clock_for_key(BUCKET, &keys[1]);
+    assert!(!clock.unwrap().contains(dot));
+    recover(&mut c, 0);
+    assert_eq!(c.live(0, &keys[0]), ["old"]);
+    assert_eq!(c.live(0, &keys[1]), ["acknowledged"]);
+}
+
 #[test]
 fn revert_to_an_earlier_run_is_detected() {
     let mut c = running();

@@ -40,6 +40,12 @@ impl DotGenerator {
         Dot { actor, counter }
     }
 
+    /// The latest dot of the current actor id.
+    pub(crate) fn last_dot(&self) -> Option<Dot> {
+        let counter = self.last_counter;
+        self.actor.map(|actor| Dot { actor, counter })
+    }
+
     /// Call this before incrementing a CRDT total. An actor may only add to its latest total
     /// (decision 23), or the increments in between would be lost. This switches to a new actor id
     /// if the local total may be stale.

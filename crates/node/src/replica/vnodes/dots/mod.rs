@@ -8,7 +8,7 @@
 
 pub(crate) mod generator;
 
-use quorate_causal::{Dot, DotSet, DotView, MergeOutcome, PagedDotSet, Record, Union};
+use quorate_causal::{Dot, DotRange, DotSet, DotView, MergeOutcome, PagedDotSet, Record, Union};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Storage, StorageError};
 
@@ -144,6 +144,18 @@ impl VnodeDots {
             self.generator.on_value_restored(dot);
             self.clock.insert(dot);
         }
+    }
+
+    /// The latest dot that this vnode has created with its current actor id.
+    pub(crate) fn last_created(&self) -> Option<Dot> {
+        self.generator.last_dot()
+    }
+
+    /// Removes the dots of a discarded write from the clock, because they may belong to other
+    /// values (rule R20).
+    pub(crate) fn forget(&mut self, dots: DotRange) {
+        self.clock
+            .remove_interval(dots.dot.actor, dots.first(), dots.dot.counter);
     }
 
     /// Adopts the dots that another replica had seen at the start of a completed exchange, so that
