@@ -279,8 +279,8 @@ impl World {
                 *self.stats.events.entry(event).or_default() += 1;
             }
             // The oracle identifies values by their dots, which a reverted node reuses for writes
-            // that it later discards.
-            Output::Overwrite(_) if self.reverted.is_running(i) => {}
+            // that reach no other node, and that it later discards.
+            Output::Overwrite(_) if self.is_isolated_by_revert(i) => {}
             Output::Overwrite(overwrite) => {
                 self.mutator.on_overwrite(&overwrite);
                 self.publish(Observation::Overwritten(&overwrite));

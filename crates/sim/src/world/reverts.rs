@@ -75,6 +75,15 @@ impl World {
         self.schedule_follow_up_events(i);
     }
 
+    /// Whether a node runs on reverted memory, and no node of another machine has accepted it. One
+    /// may, if the node has since repeated the only request that this peer remembers.
+    pub(super) fn is_isolated_by_revert(&self, i: usize) -> bool {
+        let reverted = &self.reverted;
+        let mut others = 0..self.cluster.hosts.len();
+        reverted.is_running(i)
+            && others.all(|other| reverted.is_running(other) || reverted.is_severed(i, other))
+    }
+
     /// Exchanges the hellos of a new connection. Returns whether both nodes keep it open.
     pub(super) fn exchange_hellos(&mut self, dialler: usize, acceptor: usize) -> bool {
         let is_open = self.greet(dialler, acceptor) && self.greet(acceptor, dialler);
