@@ -14,9 +14,10 @@ use std::time::Duration;
 use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency};
 use quorate_tests::clients::{BUCKET, Client, Quorums, Recorder};
 use quorate_tests::release::{NEXT_LEVEL, contents};
-use quorate_tests::{Cluster, quorate, run, wait_until};
+use quorate_tests::{Cluster, Process, http, quorate, run, set_first_feature_level, wait_until};
 use serde_json::json;
 
+use crate::common::{assert_says, await_log};
 use crate::followers::{Follower, connect, read_strictly};
 
 const NODES: u16 = 3;
@@ -226,4 +227,37 @@ fn serving_node(restarting: &AtomicUsize, turn: usize) -> usize {
         .filter(|node| *node != away)
         .collect();
     serving[turn % serving.len()]
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_upgrade_to_level_2_waits_for_hints() {
+    let mut cluster = Cluster::init_as(4, 0, &["--partitions", "8"]);
+    set_first_feature_level(&cluster.dir().join("cluster"));
+    cluster.start_all();
+    cluster.ok(&["bucket", "create", "b"]);
+    // With a full disk, the node is reachable, but accepts neither puts nor their hints.
+    cluster.stop_node(4, END_MAX);
+    cluster.start_node_with(4, |_, server| {
+        server.env("QUORATE_DISK_RESERVE", "1000TiB");
+    });
+    assert!(wait_until(BOUND, || cluster.is_connected()));
+    let mut keys = 0..;
+    assert!(wait_until(BOUND, || {
+        let key = format!("key-{}", keys.next().unwrap());
+        http().put(cluster.url(1, "b", &key)).send("v").unwrap();
+        (1..=3).any(|number| cluster.metric(number, "quorate_hints_stored_total") > Some(0))
+    }));
+
+    let mut command = cluster.command(&["cluster", "upgrade"]);
+    let mut upgrade = Process::start(&mut command, cluster.dir(), "upgrade");
+    let log = await_log(&upgrade, "waiting for the delivery of hints", 1);
+    assert_says(&log, "for node-4");
+    upgrade.kill();
+
+    cluster.stop_node(4, END_MAX);
+    cluster.start_node(4);
+    assert!(wait_until(BOUND, || cluster.is_connected()));
+    let output = cluster.ok(&["cluster", "upgrade"]);
+    assert_says(output.text(), "feature level 2");
 }

@@ -362,7 +362,8 @@ def test_an_update_without_a_primary_adds_a_sibling() -> None:
     nodes = without_primary("multi-value")
     assert nodes.client.bucket("b").update_json("k", len) == 0
     put = nodes.requests[-1]
-    assert (put.headers["Quorate-Context"], put.url.params["pr"]) == ("none", "0")
+    assert put.headers["Quorate-Context"] == "none"
+    assert "If-None-Match" not in put.headers
 
 
 @pytest.mark.parametrize(("kind", "merge"), [("lww", len), ("multi-value", max)])

@@ -71,8 +71,9 @@ impl fmt::Display for Kind {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Writes succeed on each side of a network partition that can form a sloppy quorum. The
-    /// replicas converge afterwards. This is the default.
+    /// Writes succeed on each side of a network partition that can form a sloppy quorum. Except for
+    /// unconditional puts to a multi-value bucket, it must include a primary. The replicas converge
+    /// afterwards. This is the default.
     #[default]
     Eventual,
     /// Gets and writes are linearizable per key or key group, and fail without a majority of the

@@ -324,7 +324,11 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
                     _ => Ok(output),
                 };
             };
-            let put = put.json(value).condition(condition);
+            let put = match no_primary {
+                None => put.json(value).condition(condition),
+                // Fallbacks check no conditions. A concurrent update becomes a sibling.
+                Some(_) => put.json(value),
+            };
             let put = Box::pin(put.context(object.map(|object| object.context)).run());
             match last.record(put.await) {
                 Ok(_) => return Ok(output),

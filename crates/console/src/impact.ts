@@ -113,6 +113,6 @@ function regionImpact(overview: Overview, layout: Layout, region: string, copies
     return { level: "warn", detail };
   }
   const part = Math.max(1, Math.round((100 * few) / partitions.length));
-  const detail = `${scope}Writes${where} remain available through fallback nodes. Reads may be stale for ${part} % of keys, which have no reachable majority of replicas.`;
+  const detail = `${scope}Plain puts${where} remain available through fallback nodes. Reads may be stale for ${part} % of keys, which have no reachable majority of replicas.`;
   return { level: "bad", detail };
 }

@@ -189,7 +189,7 @@ test("each altered keyspace counts only its own copies", async () => {
   nodes[0].state = "down";
   await page.getByText(/Buckets with 5 replicas: Reads and writes remain available.* 4 of 5 replicas/).waitFor();
   nodes[1].state = "down";
-  await page.getByText(/Buckets with 3 replicas: Writes remain available.* stale for 100 %/).waitFor();
+  await page.getByText(/Buckets with 3 replicas: Plain puts remain available.* stale for 100 %/).waitFor();
   assert.deepEqual(page.errors, []);
   await page.close();
 });

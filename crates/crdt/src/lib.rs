@@ -37,7 +37,6 @@
 //!         must_carry_read: false,
 //!         is_conditional: false,
 //!         clock: &DotSet::new(),
-//!         is_fallback: false,
 //!         marks_absent: false,
 //!         sync_state: quorate_crdt::SyncState::All,
 //!         now_ms,

@@ -63,9 +63,9 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether a primary must respond before a key is reported as absent, or before a write that
-    /// depends on the current value. Only with an explicit `pr=0` are responses from fallbacks
-    /// enough (decision 50).
+    /// Whether a key is reported as absent, or a write depends on its value, only after a complete
+    /// primary has responded. With an explicit `pr=0`, fallbacks alone can report a key of a
+    /// multi-value bucket as absent, and a recovering primary can rely on its own record.
     #[must_use]
     pub fn needs_primary(&self) -> bool {
         self.pr != Some(Quorum::Count(0))

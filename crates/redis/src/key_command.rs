@@ -238,12 +238,8 @@ impl KeyCommand {
     /// Whether any of these commands needs the key's current value. Conditional commands, removals
     /// and reads need it. Increments and additions can be merged into the value later, although
     /// their replies then reflect only the known part of the value.
-    ///
-    /// `is_present` is true if the key is known to have at least part of a value.
-    pub fn any_needs_value<'a>(
-        commands: impl IntoIterator<Item = &'a KeyCommand>,
-        mut is_present: bool,
-    ) -> bool {
+    pub fn any_needs_value<'a>(commands: impl IntoIterator<Item = &'a KeyCommand>) -> bool {
+        let mut is_present = false;
         // Stop at a command that replaces the value, because the value is known from then on.
         for command in commands
             .into_iter()
@@ -252,7 +248,7 @@ impl KeyCommand {
             let is_unconditional = match command.command.name {
                 "hset" | "hmset" | "sadd" | "lpush" | "rpush" => true,
                 "zadd" => !has_condition(&command.arguments),
-                // Let an unconditional EXPIRE on an existing key run without the full value.
+                // Let an unconditional EXPIRE after an addition run without the full value.
                 // Otherwise, a rate limiter could create its counter but fail to set the TTL.
                 "expire" | "pexpire" | "expireat" | "pexpireat" => {
                     is_present && is_plain_expiry(&command.arguments)

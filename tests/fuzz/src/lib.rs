@@ -157,7 +157,6 @@ impl Sample {
             must_carry_read: false,
             is_conditional: false,
             clock: &clock,
-            is_fallback: false,
             marks_absent: false,
             sync_state: SyncState::All,
             now_ms: NOW_MS,

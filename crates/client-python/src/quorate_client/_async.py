@@ -357,10 +357,16 @@ class AsyncBucket:
                 # The caller must not mistake an unavailable value for a missing one.
                 raise no_primary from error
 
-        return await self._update(key, merge_hints, {**given, "pr": 0}, deadline)
+        return await self._update(key, merge_hints, {**given, "pr": 0}, deadline, has_primary=False)
 
     async def _update(
-        self, key: str, merge: Callable[[list[Any]], T], options: dict[str, Any], deadline: float
+        self,
+        key: str,
+        merge: Callable[[list[Any]], T],
+        options: dict[str, Any],
+        deadline: float,
+        *,
+        has_primary: bool = True,
     ) -> T:
         """Retries the read-modify-write until it succeeds without a conflict."""
         waits = options.get("pr") is not None
@@ -380,11 +386,11 @@ class AsyncBucket:
                         await self._put(key, _values.encode(b""), release, waits_for_primary=False)
                 raise
             changes: Any = {**reads, **options, "context": entry.context}
-            # HTTP has no condition for siblings. If another write comes first, it becomes a sibling
-            # of the merged value, and the next update merges the two.
-            if not entry:
+            # HTTP has no condition for siblings, and fallbacks check none. If another write comes
+            # first, it becomes a sibling of the merged value, and the next update merges the two.
+            if has_primary and not entry:
                 changes["if_absent"] = True
-            elif len(entry.siblings) == 1:
+            elif has_primary and len(entry.siblings) == 1:
                 changes["if_match"] = entry.siblings[0].dot
             else:
                 # A put without a condition does not read, and takes no quorums for it.

@@ -5,7 +5,7 @@
 
 /// How long a deferred removal is kept if the removed item may still arrive from a non-replica,
 /// such as a fallback: at least one day, in milliseconds. An item that arrives later is
-/// resurrected.
+/// resurrected if no replica has ever had it (rule R9).
 pub const DEFERRED_RETENTION_MS: u64 = 86_400_000;
 
 /// The remaining item count and size that a record may spend on one category of metadata.

@@ -36,9 +36,7 @@ impl<'a> SharedExpiry<'a> {
         self.winning_sibling().map(|sibling| sibling.expiry.time())
     }
 
-    /// Returns a sibling that stores the expiry time `new`. A primary updates the existing sibling.
-    /// A fallback adds a new sibling, because the primaries may delete the existing one before the
-    /// fallback's hint arrives.
+    /// Returns a sibling that stores the expiry time `new`. It updates any existing one.
     pub(crate) fn build_sibling(
         &self,
         new: ExpiryTime,
@@ -47,9 +45,8 @@ impl<'a> SharedExpiry<'a> {
     ) -> Sibling {
         let winner = self.winning_sibling();
         let since_ms = winner.map_or(inputs.now_ms, |sibling| sibling.expiry.since_ms());
-        let updated = if inputs.is_fallback { None } else { winner };
         Sibling {
-            range: updated.map_or_else(next_dot, |sibling| sibling.range),
+            range: winner.map_or_else(next_dot, |sibling| sibling.range),
             payload: Bytes::new(),
             expiry: Expiry::for_whole_value(self.name, new, since_ms),
         }

@@ -98,9 +98,6 @@ pub struct WriteContext<'a> {
     /// The dot clock: every dot that this vnode has seen on any key, including dots adopted from
     /// other replicas' clocks. Empty on a fallback.
     pub clock: &'a dyn DotView,
-    /// Whether the vnode is on a fallback. A fallback adds a new expiry time instead of updating
-    /// the existing one, which the primaries may delete before the hint arrives.
-    pub is_fallback: bool,
     /// Whether a Redis `DEL` stores its delete marker even if the key has no local value. An older
     /// value from another region may still be in flight.
     pub marks_absent: bool,
@@ -413,9 +410,8 @@ impl Write {
 
     /// Whether the write is only correct if its coordinator knows the current value. Puts,
     /// increments and additions are not affected, because they merge with the value later.
-    /// `is_present` is true if the key is known to have at least part of a value.
     #[must_use]
-    pub fn needs_value(&self, is_present: bool) -> bool {
+    pub fn needs_value(&self) -> bool {
         match &self.action {
             Action::Put(_) => false,
             Action::Delete => self.context.is_none(),
@@ -427,7 +423,7 @@ impl Write {
                         Operation::Redis(command) => Some(command),
                         _ => None,
                     });
-                self.needs_read() || KeyCommand::any_needs_value(commands, is_present)
+                self.needs_read() || KeyCommand::any_needs_value(commands)
             }
             Action::Expire(_) => true,
         }

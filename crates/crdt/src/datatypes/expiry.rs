@@ -200,7 +200,6 @@ fn build_expiry_delta(
     // Ignore the expiry times of earlier, expired values, which would otherwise be resurrected.
     let visible = unexpired(all, inputs.now_ms);
     let mut live = Vec::new();
-    let mut removed = DotSet::new();
     let with_ttl = items.iter().filter(|item| item.expiry.ever_had_ttl());
     let names: BTreeSet<ExpiryTime> = with_ttl.map(|item| item.value_name()).collect();
     for name in names {
@@ -211,14 +210,10 @@ fn build_expiry_delta(
         let time = new.map_or(current, |new| current.changed(new.at_ms));
         // Skip storing an expiry time that equals the value's initial one. The items carry that
         // time as their incarnation id (`name`).
-        if time == name && (inputs.is_fallback || shared.current().is_none()) {
+        if time == name && shared.current().is_none() {
             continue;
         }
-        let new = shared.build_sibling(time, inputs, next_dot);
-        if inputs.is_fallback {
-            shared.remove_superseded(new.range.dot, &mut removed);
-        }
-        live.push(new);
+        live.push(shared.build_sibling(time, inputs, next_dot));
     }
     let lacks_ttl = |item: &&Sibling| !item.expiry.ever_had_ttl();
     if let Some(new) = expiry.filter(|new| !new.is_noop_for(None))
@@ -241,7 +236,7 @@ fn build_expiry_delta(
             ..item.clone()
         }));
     }
-    Record::from_parts(live, removed)
+    Record::from_parts(live, DotSet::new())
 }
 
 /// Computes the delta of a write that only updates the expiry time. The delta is empty if there is

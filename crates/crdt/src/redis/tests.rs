@@ -103,7 +103,6 @@ impl Replica {
             must_carry_read: false,
             is_conditional: false,
             clock: &DotSet::new(),
-            is_fallback: false,
             marks_absent: false,
             sync_state: crate::SyncState::All,
             now_ms,

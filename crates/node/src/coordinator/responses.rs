@@ -72,12 +72,16 @@ impl Coordinator {
         record: &Record,
         now_ms: u64,
     ) -> Result<KeyResponse, Rejection> {
-        if !read.has_primary() && read.requirements.options.needs_primary() {
-            // Only fallbacks have replied. Reject an empty result, because a fallback without a
-            // hint knows nothing about the key. Also reject the read of a script or transaction,
-            // because a hint may hold only part of the value.
-            let has_value = read.target.policy.rules().has_value(record, now_ms);
-            if !has_value.map_err(corrupt)? || read.requirements.options.before_write {
+        if !read.has_primary() {
+            // A hint holds only part of a value, except in a multi-value bucket. Even there, a
+            // fallback without a hint knows nothing about the key.
+            let policy = &read.target.policy;
+            let options = &read.requirements.options;
+            let has_value = policy.rules().has_value(record, now_ms).map_err(corrupt)?;
+            let is_usable = policy.values.has_siblings
+                && !options.before_write
+                && (has_value || !options.needs_primary());
+            if !is_usable {
                 return Err(cx.no_primary_rejection(&read.target));
             }
         }

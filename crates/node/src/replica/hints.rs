@@ -1,5 +1,5 @@
-//! The replica's side of hinted handoff: stores, reads and deletes hints, and coordinates writes as
-//! a fallback.
+//! The replica's side of hinted handoff: stores, reads and deletes hints, and coordinates plain
+//! puts as a fallback.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -12,10 +12,9 @@ use crate::replica::disk::commits::CommitBarrier;
 use crate::replica::hint_store::HintBatch;
 use crate::replica::rows::hints::{self, HintPage};
 use crate::replica::rows::{KeyRef, decode};
-use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::LocalWriteError;
 use crate::replica::write::merge::decode_changes;
-use crate::replica::write::{VnodeWrite, WriteResult};
+use crate::replica::write::{Role, VnodeWrite, WriteResult};
 
 impl<W> Replica<W> {
     /// Loads the number and size of the hints for each target.
@@ -45,7 +44,7 @@ impl<W> Replica<W> {
         Ok(batch.commit(&mut self.disk, merge.durable))
     }
 
-    /// Applies a client's write that no primary can coordinate. This node is a fallback, but
+    /// Applies a plain put that no primary can coordinate. This node is a fallback, but
     /// creates the dots with a vnode of its own (rule R9). It stores the change as a hint for each
     /// of `targets`. Without targets, it stores nothing and returns no [`CommitBarrier`].
     ///
@@ -85,13 +84,6 @@ impl<W> Replica<W> {
             && let Some(rejection) = rejected
         {
             return Err(rejection.into());
-        }
-        if stored_count == 0
-            && let Some(dots) = self.vnodes.dots_mut(write.vnode)
-        {
-            // All primaries have become reachable again, so only they store the write, and the
-            // local hints do not contain it.
-            dots.mark_hinted_totals_stale();
         }
         let barrier = (stored_count > 0).then(|| batch.commit(&mut self.disk, write.durable));
         let per_key = write.keys.iter().zip(key_changes).zip(records);
@@ -171,23 +163,9 @@ impl<W> Replica<W> {
             return Ok(false);
         }
         let mut batch = Batch::new();
-        self.put_hint_deletion(row, stored.len(), &mut batch);
+        self.hints.delete(row, stored.len(), &mut batch);
         self.disk.commit_unchecked(batch, DurabilityLevel::Written);
         Ok(true)
-    }
-
-    /// Adds the deletion of a hint to `batch`.
-    pub(super) fn put_hint_deletion(
-        &mut self,
-        row: &Bytes,
-        record_bytes: usize,
-        batch: &mut Batch,
-    ) {
-        if let Some(vnode) = self.hints.delete(row, record_bytes, batch)
-            && let Some(dots) = self.vnodes.dots_mut(vnode)
-        {
-            dots.mark_hinted_totals_stale();
-        }
     }
 
     /// Like `HintStore::merge`, and notifies the listeners of the keys.

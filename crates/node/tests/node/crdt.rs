@@ -181,33 +181,6 @@ fn the_last_of_concurrent_writes_wins() {
     assert_eq!(c.page(1, list("", 10)).keys, [""; 0]);
 }
 
-#[test]
-fn a_fallback_increments_a_counter_while_primaries_are_down() {
-    let mut c = Cluster::of_kind(4, BucketKind::Counter);
-    c.change(0, increment(1));
-    let primaries: Vec<usize> = (0..4).filter(|at| !stored(&c, *at).is_empty()).collect();
-    let fallback = (0..4).find(|at| !primaries.contains(at)).unwrap();
-
-    for times in 1..=3 {
-        for at in &primaries {
-            c.close_links(*at);
-        }
-        // The fallback stores two increments as hints for all primaries. One primary receives both,
-        // and the others none yet.
-        for _ in 0..2 {
-            let response = c.call(fallback, increment(10).with(w(1)));
-            assert_eq!(response, changed(), "{times}");
-        }
-        c.open_links(primaries[0]);
-        c.run_for_handoff();
-    }
-    for at in &primaries {
-        c.open_links(*at);
-    }
-    c.run_for_handoff();
-    assert_eq!(c.value(primaries[1]), Some(Value::Counter(61)));
-}
-
 /// Three nodes that scrub their Merkle trees every few seconds.
 fn pruning(kind: BucketKind) -> Cluster {
     let mut c = Cluster::at_rest_with_clocks(3, scrubbing(with_gc())).comparing_tables();

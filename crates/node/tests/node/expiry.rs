@@ -419,39 +419,6 @@ fn a_fallback_does_not_change_expiries() {
     assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
-/// A fallback may change a CRDT, and then sets a new expiry time. The primaries delete the
-/// old value meanwhile. They must not reject the new part when the hint arrives.
-#[test]
-fn a_crdt_write_through_a_fallback_outlives_the_old_expiry() {
-    for ends in [true, false] {
-        let mut c = Cluster::expiring(4, BucketKind::Set);
-        let p = c.replicas(KEY);
-        let fallback = c.fallbacks(KEY)[0];
-        c.disconnect(p[2]);
-        c.change(p[0], with_test_ttl(elements(&["a"], &[])).with(w(3)));
-        c.disconnect(fallback);
-        let extended = ends.then(|| c.now_ms() + ms(5 * HOUR));
-        let lifetime = if ends {
-            ExpirySpec::Ms(ms(5 * HOUR))
-        } else {
-            ExpirySpec::Unlimited
-        };
-        let write = with_expiry(elements(&["b"], &[]), lifetime);
-        c.change(fallback, write.with(single_replica().sloppy(true)));
-        c.reconnect(p[2]);
-        c.run_for(2 * SECOND);
-        c.advance_clocks(TTL + SKEW);
-        c.run_for(5 * SECOND);
-        assert!(p.iter().all(|at| c.has_no_record(*at, KEY)));
-
-        c.reconnect(fallback);
-        c.run_for(5 * SECOND);
-        assert_eq!(c.value(p[0]), set(&["b"]));
-        let found = c.expiry(p[0], 3);
-        assert_eq!(found, Some(extended));
-    }
-}
-
 /// One node extends a set while n2 is cut off. Then the old expiry time passes, and a node that
 /// does not know the new one changes the set. For this node, the set has expired.
 #[test]

@@ -95,32 +95,6 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
     assert_eq!(c.redis(third, "lock", "SET bob NX"), Reply::ok());
 }
 
-/// Two fallbacks keep hints of a hash, and are cut off while the primaries delete it. Like a region
-/// that is cut off, they add to the deleted hash. A strict write is rejected instead.
-#[test]
-fn fields_that_fallbacks_add_to_a_deleted_hash_stay_deleted() {
-    let mut c = Cluster::for_redis(&["here"; 5]);
-    let primaries = c.replicas("session");
-    let fallbacks = sorted(c.fallbacks("session"));
-    for primary in &primaries {
-        fallbacks.iter().for_each(|at| c.unlink(*primary, *at));
-    }
-    c.redis(primaries[0], "session", "HSET user ada");
-    c.redis(fallbacks[0], "session", "HSET seen 1");
-    c.pass(10 * MS);
-    assert_eq!(c.redis(primaries[0], "session", "DEL"), Reply::Int(1));
-    c.pass(10 * MS);
-    c.redis(fallbacks[0], "session", "HSET late 1");
-    let strict = Options::default().sloppy(false);
-    let rejected = c.submit(fallbacks[0], run("session", "HSET late 2").with(strict));
-    c.run_for(10 * SECOND);
-    assert!(c.response(rejected).nothing_happened());
-    fallbacks.iter().for_each(|at| c.reconnect(*at));
-    c.run_for(20 * SECOND);
-    assert!(fallbacks.iter().all(|at| c.hints(*at) == 0));
-    assert_eq!(c.redis(primaries[0], "session", "HLEN"), Reply::Int(0));
-}
-
 #[test]
 fn partitioned_regions_increment_independently_and_then_converge() {
     let mut c = Cluster::for_redis(&["eu", "us"]);

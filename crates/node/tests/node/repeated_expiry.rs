@@ -146,30 +146,24 @@ fn a_node_whose_clock_is_behind_continues_the_present_value() {
     assert_eq!(c.value(0), Some(Value::Counter(101)));
 }
 
-/// A fallback has an element of a set whose life was shortened. The set is removed, and its
-/// expiry time stays, so that the element is not shown when it arrives.
+/// An isolated replica has an element of a set whose life was shortened. The set is removed, and
+/// its expiry time stays, so that the element is not shown when it arrives.
 #[test]
 fn a_late_element_of_a_shortened_value_does_not_return() {
     let mut c = Cluster::expiring(4, BucketKind::Set);
     let p = c.replicas(KEY);
-    let fallback = c.fallbacks(KEY)[0];
-    c.disconnect(p[2]);
     let long = with_expiry(elements(&["a"], &[]), ExpirySpec::Ms(ms(5 * HOUR)));
     c.change(p[0], long.with(w(3)));
-    c.disconnect(fallback);
-    let options = single_replica().sloppy(true);
-    c.change(fallback, elements(&["late"], &[]).with(options));
-    c.reconnect(p[2]);
+    c.disconnect(p[2]);
+    c.change(p[2], elements(&["late"], &[]).with(single_replica()));
     c.change(p[0], expire(ExpirySpec::Ms(1_000)));
     for life in [SECOND, SECOND, SECOND, TTL] {
         c.advance_clocks(3 * SECOND / 2);
         let lifetime = ExpirySpec::Ms(ms(life));
         c.change(p[0], with_expiry(elements(&["b"], &[]), lifetime));
     }
-    assert!(c.record(p[0], KEY).live().len() <= 5);
-    c.reconnect(fallback);
-    c.run_for(SECOND);
-    assert_eq!(c.hints(fallback), 0);
+    c.reconnect(p[2]);
+    c.run_for(5 * SECOND);
     assert_eq!(c.value(p[0]), set(&["b"]));
 }
 
@@ -189,31 +183,6 @@ fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
     }
     let expiries = c.record(0, KEY).expiries().count();
     assert_eq!(expiries, 101, "{:?}", c.record(0, KEY));
-}
-
-/// All primaries are down, so a fallback makes all changes.
-#[test]
-fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
-    for kind in [BucketKind::Counter, BucketKind::Set] {
-        let mut c = Cluster::expiring(4, kind);
-        let fallback = c.fallbacks(KEY)[0];
-        c.disconnect(fallback);
-        let write = match kind {
-            BucketKind::Set => elements(&["a"], &[]),
-            _ => increment(1),
-        };
-        let options = single_replica().sloppy(true);
-        for i in 0..100 {
-            let write = match i % 3 {
-                0 => write.clone(),
-                _ => with_test_ttl(write.clone()),
-            };
-            c.quietly(|c| c.change(fallback, write.with(options)));
-            c.advance_clocks(SECOND);
-        }
-        let hint = c.hinted(fallback, KEY);
-        assert!(hint.live().len() < 80, "{kind}: {hint:?}");
-    }
 }
 
 /// The expiry time passes before the other replicas have acknowledged the increment. In the second

@@ -1,5 +1,5 @@
 //! An unknown value is not an absent one. Neither fallbacks nor an incomplete vnode decide alone
-//! what a key has, and both still accept writes.
+//! what a key has. Fallbacks alone accept only plain puts to a multi-value bucket.
 
 use quorate_crdt::Value;
 use quorate_crdt::redis::Reply;
@@ -33,8 +33,7 @@ fn fallbacks_alone_do_not_report_a_key_as_absent() {
 
     let context = c.store(at, put(KEY, "new")).context();
     assert_eq!(c.read(at, get(KEY)), ["new"]);
-    c.change(at, delete(KEY).with_context(&context));
-    assert_unavailable(&c.rejected(at, get(KEY)), 1, 0);
+    assert_unavailable(&c.rejected(at, delete(KEY).with_context(&context)), 1, 0);
 }
 
 #[test]
@@ -47,7 +46,8 @@ fn fallbacks_alone_decide_no_condition_and_delete_nothing() {
         }
         for condition in [Condition::Absent, Condition::Present, Condition::Unchanged] {
             let write = put(KEY, "conditional").on_condition(condition);
-            assert_unavailable(&c.rejected(at, write), 1, 0);
+            assert_unavailable(&c.rejected(at, write.clone()), 1, 0);
+            assert_unavailable(&c.rejected(at, write.with(r(2).pr(0))), 1, 0);
         }
         assert_unavailable(&c.rejected(at, delete(KEY)), 1, 0);
         assert_unavailable(&c.rejected(at, expire(ExpirySpec::Unlimited)), 1, 0);
@@ -57,59 +57,150 @@ fn fallbacks_alone_decide_no_condition_and_delete_nothing() {
 }
 
 #[test]
-fn fallbacks_alone_accept_increments_but_not_bounded_ones() {
-    let mut c = Cluster::of_kind(5, BucketKind::Counter);
-    let at = lose_primaries(&mut c, increment(5));
-    c.change(at, increment(1));
-    assert_unavailable(&c.rejected(at, change(&bounded(-1))), 1, 0);
+fn fallbacks_alone_neither_read_nor_write_other_kinds() {
+    let kinds = [
+        (BucketKind::Lww, put(KEY, "v")),
+        (BucketKind::Counter, increment(5)),
+        (BucketKind::Set, elements(&["a"], &[])),
+    ];
+    for (kind, write) in kinds {
+        let mut c = Cluster::of_kind(5, kind);
+        let at = lose_primaries(&mut c, write.clone());
+        for request in [write, delete(KEY), get(KEY)] {
+            assert_unavailable(&c.rejected(at, request.clone()), 1, 0);
+            assert_unavailable(&c.rejected(at, request.with(r(1).pr(0))), 1, 0);
+        }
+    }
+}
+
+#[test]
+fn fallbacks_alone_run_no_redis_command() {
+    let mut c = Cluster::for_redis(&["here"; 5]);
+    let at = lose_primaries(&mut c, run(KEY, "SET 100"));
+    for line in ["SET v", "INCR", "GET", "SET v NX", "EXPIRE 60", "DEL"] {
+        assert_unavailable(&c.rejected(at, run(KEY, line)), 1, 0);
+    }
     bring_back_primaries(&mut c);
-    assert_eq!(c.value(at), Some(Value::Counter(6)));
+    assert_eq!(c.redis(at, KEY, "INCR"), Reply::Int(101));
+}
+
+/// The hint holds only the second element, which is not the set's value.
+#[test]
+fn hints_alone_are_not_the_value_of_a_set() {
+    let mut c = Cluster::of_kind(5, BucketKind::Set);
+    let [first, second, last] = c.primaries(KEY);
+    c.change(last, elements(&["old"], &[]).with(w(3)));
+    c.disconnect(first);
+    c.disconnect(second);
+    c.change(last, elements(&["new"], &[]));
+    c.disconnect(last);
+    let fallback = c.fallbacks(KEY)[0];
+    assert_unavailable(&c.rejected(fallback, get(KEY)), 1, 0);
 }
 
 #[test]
-fn fallbacks_alone_reject_locks_and_pops() {
-    let mut c = Cluster::for_redis(&["here"; 5]);
-    let at = lose_primaries(&mut c, run(KEY, "RPUSH a"));
-    for has_hint in [false, true] {
-        if has_hint {
-            c.redis(at, KEY, "RPUSH b");
-        }
-        let lines = "SET v NX,SETNX v,GETSET v,LPOP,DEL,EXPIRE 0,RPUSHX c,ZADD CH NX 1 a,APPEND c";
-        for line in lines.split(',') {
-            assert_unavailable(&c.rejected(at, run(KEY, line)), 1, 0);
-        }
-        assert_unavailable(&c.rejected(at, get(KEY).with(reserving(7))), 1, 0);
-        c.run_for(SECOND);
+fn only_a_plain_put_is_acknowledged_before_a_primary_has_it() {
+    for (kind, is_early) in [(BucketKind::MultiValue, true), (BucketKind::Lww, false)] {
+        let mut c = Cluster::of_kind(5, kind);
+        let [primary, second, third] = c.primaries(KEY);
+        c.store(primary, put(KEY, "old").with(w(3)));
+        c.disconnect(second);
+        c.disconnect(third);
+        let caller = c.submit(primary, put(KEY, "new"));
+        c.settle_without_disk(primary);
+        assert_eq!(c.all_hints(), 2);
+        assert_eq!(c.is_written(caller), is_early, "{kind}");
+        c.settle();
+        assert!(c.is_written(caller));
     }
 }
 
+/// Returns a cluster in which only the first primary and two unreachable fallbacks have `write`.
+fn with_stranded_hints(mut c: Cluster, write: &Request) -> Cluster {
+    let [first, second, third] = c.primaries(KEY);
+    c.disconnect(second);
+    c.disconnect(third);
+    assert_matches!(c.call(first, write.clone()), Response::Keys(_));
+    c.settle();
+    assert_eq!(c.all_hints(), 2);
+    for fallback in c.fallbacks(KEY) {
+        c.disconnect(fallback);
+    }
+    c
+}
+
+/// Lets the primaries converge for 50 hours, delivers the hints, and reads the key.
+fn read_after_late_hints(c: &mut Cluster) -> Response {
+    bring_back_primaries(c);
+    for _ in 0..2 {
+        c.run_for(60 * SECOND);
+        c.advance_clocks(25 * HOUR);
+    }
+    c.run_for(60 * SECOND);
+    for fallback in c.fallbacks(KEY) {
+        c.reconnect(fallback);
+    }
+    c.run_for(60 * SECOND);
+    assert_eq!(c.all_hints(), 0);
+    c.call(0, get(KEY).with(r(3)))
+}
+
+/// The third primary never receives the write, and the first one misses the removal at first.
 #[test]
-fn fallbacks_alone_accept_sets_increments_and_additions() {
-    for (before, meanwhile, read, expected) in [
-        ("SET old", &["SET newer", "GET"][..], "STRLEN", 5),
-        ("INCRBY 5", &["INCR", "EXPIRE 600"], "INCRBY 0", 6),
-        ("SADD a", &["SADD b"], "SCARD", 2),
-        ("HSET a 1", &["HSET b 2"], "HLEN", 2),
-        ("RPUSH a", &["RPUSH b"], "LLEN", 2),
-        ("ZADD 1 a", &["ZADD 2 nx"], "ZCARD", 2),
-    ] {
-        let mut c = Cluster::for_redis(&["here"; 5]);
-        let at = lose_primaries(&mut c, run(KEY, before));
-        c.advance_clocks(SECOND / 100);
-        assert_matches!(c.call(at, run_all(KEY, meanwhile)), Response::Keys(_));
-        bring_back_primaries(&mut c);
-        assert_eq!(c.redis(at, KEY, read), Reply::Int(expected), "{before}");
+fn late_hints_undo_no_removal_or_expiry() {
+    let add = elements(&["a"], &[]);
+    let expiry = expire(ExpirySpec::Ms(ms(HOUR)));
+    let cases = [
+        (BucketKind::Lww, put(KEY, "v"), delete(KEY)),
+        (BucketKind::Lww, put(KEY, "v"), expiry.clone()),
+        (BucketKind::Redis, run(KEY, "SET v"), run(KEY, "DEL")),
+        (BucketKind::Redis, run(KEY, "SADD a"), run(KEY, "SREM a")),
+        (
+            BucketKind::Redis,
+            run(KEY, "SADD a"),
+            run(KEY, "EXPIRE 3600"),
+        ),
+        (BucketKind::Counter, increment(1), expiry.clone()),
+        (BucketKind::Set, add.clone(), elements(&[], &["a"])),
+        (BucketKind::Set, add, expiry),
+    ];
+    for (kind, write, removal) in cases {
+        let mut c = with_stranded_hints(Cluster::expiring(5, kind), &write);
+        let [first, second, third] = c.primaries(KEY);
+        c.reconnect(second);
+        c.run_for(30 * SECOND);
+        c.disconnect(first);
+        c.reconnect(third);
+        c.advance_clocks(SECOND);
+        assert_matches!(c.call(second, removal.clone()), Response::Keys(_));
+        assert_eq!(
+            read_after_late_hints(&mut c),
+            absent(),
+            "{kind}: {removal:?}"
+        );
     }
 }
 
+/// The delete wins by its time alone, because its replicas have never seen the hinted write.
 #[test]
-fn a_counter_that_fallbacks_create_can_get_an_expiry() {
-    let mut c = Cluster::for_redis(&["here"; 5]);
-    let at = lose_primaries(&mut c, run(KEY, "INCR"));
-    assert_unavailable(&c.rejected(at, run(KEY, "EXPIRE 60")), 1, 0);
-    assert_eq!(c.redis(at, KEY, "INCR"), Reply::Int(1));
-    assert_unavailable(&c.rejected(at, run(KEY, "EXPIRE 60 NX")), 1, 0);
-    assert_eq!(c.redis(at, KEY, "EXPIRE 60"), Reply::Int(1));
+fn late_hints_undo_no_later_delete_that_missed_them() {
+    let cases = [
+        (BucketKind::Lww, put(KEY, "v"), delete(KEY)),
+        (BucketKind::Redis, run(KEY, "SET v"), run(KEY, "DEL")),
+    ];
+    for (kind, write, removal) in cases {
+        let mut c = Cluster::expiring(5, kind);
+        assert_matches!(c.call(0, write.clone().with(w(3))), Response::Keys(_));
+        c.advance_clocks(SECOND);
+        let mut c = with_stranded_hints(c, &write);
+        let [first, second, third] = c.primaries(KEY);
+        c.disconnect(first);
+        c.reconnect(second);
+        c.reconnect(third);
+        c.advance_clocks(SECOND);
+        assert_matches!(c.call(second, removal), Response::Keys(_));
+        assert_eq!(read_after_late_hints(&mut c), absent(), "{kind}");
+    }
 }
 
 /// Restores the first replica from a copy that was made between two writes. The others have purged

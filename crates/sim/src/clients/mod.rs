@@ -364,6 +364,9 @@ impl Client {
             _ if sloppy == Some(false) => 0,
             _ => fallbacks,
         };
+        // Fallbacks alone acknowledge only plain puts.
+        let needs_primary = kind == Kind::Delete || condition.is_some();
+        let primaries = (primaries.0.max(usize::from(needs_primary)), primaries.1);
         let sure_primaries =
             |all: usize, primaries: usize| primaries.max(all.saturating_sub(others));
         let (key, quorum, strict) = match kind {

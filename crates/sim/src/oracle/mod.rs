@@ -80,7 +80,8 @@
 //!
 //! - Sloppy quorums may not overlap even if `r + w > n`. Only primaries that are guaranteed to have
 //!   participated count: the number that `pw` and `pr` require, or the number that was needed for
-//!   lack of fallbacks. Quorum overlap in these rules refers to those numbers.
+//!   lack of fallbacks. A delete or a conditional put has at least one. Quorum overlap in these
+//!   rules refers to those numbers.
 //!
 //! **Regions**
 //!

@@ -65,6 +65,8 @@ pub enum Mutant {
     SkipHintFlush,
     /// Acknowledgements from fallbacks count towards `pw`.
     CountFallbackForPw,
+    /// Fallbacks accept a conditional put while all primaries of its key are down.
+    WriteWithoutPrimary,
     /// Tombstones are purged as soon as all replicas have confirmed them, while earlier reads are
     /// still in flight (against rule R15).
     PurgeEarly,
@@ -308,6 +310,11 @@ impl Mutant {
             Mutant::ForgetRequests | Mutant::GreetWithoutCommits | Mutant::KeepRevertedWrites => {
                 Profile::focused(TargetScenario::Reverts)
             }
+            // With one replica, a single crash leaves a key without a primary.
+            Mutant::WriteWithoutPrimary => Profile {
+                copies: 1,
+                ..Profile::SHORT
+            },
             Mutant::AdoptWithoutTombstones => Profile::focused(TargetScenario::LateMerges),
             Mutant::ConfirmExpiry => Profile::focused(TargetScenario::MissedExtensions),
             Mutant::CarryLastTombstone

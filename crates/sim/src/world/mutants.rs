@@ -271,6 +271,14 @@ impl Mutator {
                 }
             }
             (Some(Mutant::CountFallbackForPw), Request::Write(write)) => write.options.pw = None,
+            (Some(Mutant::WriteWithoutPrimary), Request::Write(write)) => {
+                let is_down = |node: &usize| world.cluster.running_epoch(*node).is_none();
+                for key in write.keys.iter_mut().filter(|key| is_put(key)) {
+                    if world.cluster.replicas_of_key(&key.key).iter().all(is_down) {
+                        key.condition = None;
+                    }
+                }
+            }
             (Some(Mutant::ReadOne), Request::Get(get)) if !world.healing => {
                 get.options.r = Some(Quorum::Count(1));
                 get.options.pr = None;

@@ -50,6 +50,7 @@ test_mutants! {
     LoseTtl
     SkipHintFlush
     CountFallbackForPw
+    WriteWithoutPrimary
     PurgeEarly
     ExchangeNothing
     StreamSeenValues

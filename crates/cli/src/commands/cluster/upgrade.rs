@@ -1,7 +1,9 @@
 //! `quorate cluster upgrade`: finalizes a rolling upgrade by raising the cluster's feature level.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use quorate_client::Client;
 use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, NodeStatus};
 use quorate_ring::Layout;
 use serde_json::json;
@@ -14,13 +16,16 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// From this feature level, nodes refuse a peer that is not at its layout address.
-const ADDRESS_LEVEL: u32 = 2;
+/// From this feature level, nodes refuse a peer that is not at its layout address, and no node has
+/// hints of version 0.3.
+const SECOND_LEVEL: u32 = 2;
+const HINT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Finalize a rolling upgrade by raising the feature level
 ///
 /// Enables features that the previous version does not support, so all nodes must run the new
-/// version, each at its layout address. Downgrading is not possible afterwards. No data moves.
+/// version, each at its layout address. Waits until the nodes have delivered their hints.
+/// Downgrading is not possible afterwards. No data moves.
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
     #[command(flatten)]
@@ -48,8 +53,9 @@ impl UpgradeArgs {
                     )),
                 };
             }
-            if newest.feature_level() < ADDRESS_LEVEL && level >= ADDRESS_LEVEL {
+            if newest.feature_level() < SECOND_LEVEL && level >= SECOND_LEVEL {
                 check_addresses(&self.cluster.load()?, newest).await?;
+                await_hints(&client, status).await?;
             }
             let apply = ApplyLayoutRequest {
                 version: newest.version() + 1,
@@ -71,6 +77,42 @@ impl UpgradeArgs {
                 Format::Table => output::line(&format!("Cluster is now at feature level {level}.")),
             }
         })
+    }
+}
+
+/// Waits until each node has been without hints once. Version 0.3 let fallbacks acknowledge any
+/// write, and such a hint can undo a delete if it arrives days later.
+async fn await_hints(client: &Client, mut status: ClusterStatus) -> Result<(), Failure> {
+    let mut waiting: BTreeSet<String> = status.nodes.iter().map(|node| node.name.clone()).collect();
+    let mut last_line = String::new();
+    loop {
+        let mut pending = Vec::new();
+        for node in &status.nodes {
+            if node.hints.is_empty() {
+                waiting.remove(&node.name);
+            } else if waiting.contains(&node.name) {
+                for hints in &node.hints {
+                    pending.push(format!(
+                        "{} on {} for {}",
+                        hints.count, node.name, hints.node
+                    ));
+                }
+            }
+        }
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        let line = if pending.is_empty() {
+            "waiting for an unreachable node that has hints".to_owned()
+        } else {
+            format!("waiting for the delivery of hints: {}", pending.join(", "))
+        };
+        if line != last_line {
+            output::remark(&format!("{line}; if this persists, see `quorate status`"));
+            last_line = line;
+        }
+        tokio::time::sleep(HINT_POLL_INTERVAL).await;
+        status = client.status().await.map_err(Failure::new)?;
     }
 }
 

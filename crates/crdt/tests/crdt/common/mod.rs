@@ -180,7 +180,6 @@ pub fn inputs(own: &Record, now_ms: u64) -> WriteContext<'_> {
         is_conditional: false,
         random: 0,
         clock: &NOTHING.1,
-        is_fallback: false,
         marks_absent: true,
         sync_state: SyncState::Majority,
         now_ms,

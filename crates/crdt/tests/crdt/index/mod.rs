@@ -59,7 +59,6 @@ struct IndexedReplica {
     now_ms: u64,
     limits: Limits,
     is_conditional: bool,
-    is_fallback: bool,
     /// The operations that the index has served, and those that it has declined.
     served: usize,
     declined: usize,
@@ -79,7 +78,6 @@ impl IndexedReplica {
             now_ms: START_MS,
             limits: Limits::default(),
             is_conditional: false,
-            is_fallback: false,
             served: 0,
             declined: 0,
         }
@@ -91,7 +89,6 @@ impl IndexedReplica {
             clock: &self.seen,
             limits: self.limits,
             is_conditional: self.is_conditional,
-            is_fallback: self.is_fallback,
             random: self.last_dot.actor.0 as u16,
             ..inputs(&self.record, self.now_ms)
         };
@@ -147,7 +144,7 @@ impl IndexedReplica {
 
     /// Sometimes chooses limits that are close to the size of the record.
     fn vary_inputs(&mut self, random: &mut Random) {
-        (self.is_conditional, self.is_fallback) = (random.one_in(10), random.one_in(10));
+        self.is_conditional = random.one_in(10);
         self.limits = Limits::default();
         let live = self.record.live();
         let bytes: usize = live.iter().map(|s| s.payload.len()).sum();

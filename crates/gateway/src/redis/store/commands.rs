@@ -183,13 +183,6 @@ impl Store {
         };
         let responses = match response {
             Response::Keys(responses) if responses.len() == by_key.len() => responses,
-            // No primary is reachable, but fallback replicas can still accept the commands that do
-            // not depend on the current value.
-            Response::Rejected(Rejection::Unavailable { responded: 0, .. })
-                if has_multiple_units(parts) =>
-            {
-                return Ok(SendOutcome::MustSplit);
-            }
             other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
                 let is_denied = matches!(other, Response::Rejected(Rejection::PermissionDenied(_)));
                 if is_denied && !has_writes && !has_multiple_units(parts) {

@@ -2,7 +2,7 @@
 //!
 //! | path | coordinator | reads before a write |
 //! |---|---|---|
-//! | [`quorum`] | any replica, or a fallback | if the write depends on the stored value |
+//! | [`quorum`] | any replica, or a fallback for a plain put | if the write depends on the stored value |
 //! | [`owner`] | the vnode's owner | the same, but an up-to-date owner can often use its own copy |
 //! | [`consensus`] | the owner, as Paxos proposer | until its replica has caught up |
 //!

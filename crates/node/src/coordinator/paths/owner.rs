@@ -38,17 +38,7 @@ impl Coordinator {
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
             }
-            Destination::NoReplica => {
-                // Do not coordinate as a fallback if a replica may connect soon. Right after this
-                // node starts, the owner may be up but not yet connected.
-                if locality
-                    .nodes(cx, &req.target)
-                    .any(|node| cx.may_connect_soon(node))
-                {
-                    return Err(cx.no_replica_reachable(locality.nodes(cx, &req.target)));
-                }
-                self.coordinate_as_fallback(cx, req, locality, read_before_write)
-            }
+            Destination::NoReplica => Err(cx.no_replica_reachable(locality.nodes(cx, &req.target))),
         }
     }
 

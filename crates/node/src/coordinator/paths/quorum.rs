@@ -1,4 +1,5 @@
-//! The quorum path, as in Dynamo: any replica coordinates, or a fallback if none is reachable.
+//! The quorum path, as in Dynamo: any replica coordinates. If none is reachable, a fallback
+//! coordinates the gets and plain puts of a multi-value bucket.
 
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, KeyWrite, Rejection, Request};
@@ -17,7 +18,7 @@ use crate::coordinator::operations::decode_read_purpose;
 use crate::coordinator::paths::collection_reads;
 use crate::coordinator::prefetch::prefetch_condition_for_write;
 use crate::coordinator::requirements::QuorumRequirements;
-use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
+use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan, is_plain_put};
 use crate::permissions::Permission;
 use crate::replica::write::KeyMutation;
 
@@ -45,9 +46,7 @@ impl Coordinator {
                 }
             }
             Destination::Forward(nodes) => self.forward(cx, req, constraints, nodes),
-            Destination::NoReplica => {
-                self.coordinate_as_fallback(cx, req, locality, read_before_write)
-            }
+            Destination::NoReplica => self.coordinate_as_fallback(cx, req, locality),
         }
     }
 
@@ -75,15 +74,14 @@ impl Coordinator {
         })
     }
 
-    /// Coordinates a sloppy request although no replica is reachable. Rejects a strict one.
-    pub(super) fn coordinate_as_fallback(
+    /// Coordinates a request although no replica is reachable, or rejects it.
+    fn coordinate_as_fallback(
         &mut self,
         cx: &mut NodeContext,
         req: KeyRequest,
         locality: Locality,
-        read_rule: ReadRule,
     ) -> Result<(), Rejection> {
-        let may_coordinate = allows_fallback_coordinator(&req)
+        let may_coordinate = allows_fallback_coordinator(cx, &req)
             && req.target.policy.placement.may_store()
             && cx.may(Permission::CoordinateAsFallback);
         if !may_coordinate {
@@ -94,7 +92,7 @@ impl Coordinator {
             return self.park(cx, req, wait);
         }
         cx.emit(Event::FallbackCoordinated);
-        self.coordinate(cx, req, read_rule)
+        self.coordinate(cx, req, read_before_write)
     }
 }
 
@@ -134,18 +132,14 @@ fn may_need_read_quorum(key: &KeyWrite, operations: &[Operation]) -> bool {
         }
 }
 
-/// Whether a fallback may coordinate the request. A fallback never changes a TTL: if the old TTL
-/// expired in the meantime, all primaries would delete the value and reject the hint.
-fn allows_fallback_coordinator(req: &KeyRequest) -> bool {
-    let is_sloppy = req
-        .options()
-        .sloppy
-        .unwrap_or(req.target.policy.defaults.sloppy);
+/// Whether the request is a sloppy get or plain put in a multi-value bucket.
+fn allows_fallback_coordinator(cx: &NodeContext, req: &KeyRequest) -> bool {
+    let policy = &req.target.policy;
+    let is_sloppy = req.options().sloppy.unwrap_or(policy.defaults.sloppy);
+    let mut writes = req.writes().iter();
     is_sloppy
-        && !req
-            .writes()
-            .iter()
-            .any(|key| matches!(key.action, Action::Expire(_)))
+        && policy.values.has_siblings
+        && writes.all(|key| is_plain_put(key, &cx.buckets.resolve(&key.bucket).1))
 }
 
 /// The reachable replicas that can coordinate a request, best first. Normally that is this node if

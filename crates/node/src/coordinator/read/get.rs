@@ -115,9 +115,9 @@ impl Coordinator {
     }
 
     /// Whether a fallback may replace a recovering primary in a pre-read. Recovery can take hours,
-    /// during which increments and additions must remain available. Conditional writes and pops are
-    /// rejected instead, as are all writes on a newly started coordinator, which will soon reach
-    /// more primaries.
+    /// during which one complete primary suffices for increments and additions. Conditional writes
+    /// and pops are rejected instead, as are all writes on a newly started coordinator, which will
+    /// soon reach more primaries.
     fn may_replace_recovering_primary(&self, cx: &NodeContext, id: RequestId) -> bool {
         let rejected = self.read_state(id).filter(|read| read.rejection.is_some());
         let write = rejected.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));

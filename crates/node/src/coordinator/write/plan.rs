@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::buckets::not_found;
+use crate::cluster::buckets::{BucketPolicy, not_found};
 use crate::cluster::quorum::QuorumState;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
@@ -90,7 +90,7 @@ impl KeyWritePlan {
             return Err(Rejection::Overloaded);
         }
         let condition = condition.or_else(|| implied_condition(&target, &write));
-        let needs_value = condition.is_some() || write.needs_value(false);
+        let needs_value = condition.is_some() || write.needs_value();
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
         Ok(KeyWritePlan {
@@ -153,6 +153,15 @@ fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<
     (deletes_context && target.policy.values.has_commands).then_some(Condition::Unchanged)
 }
 
+/// Whether this is an unconditional put to a multi-value bucket, the only write that fallbacks may
+/// acknowledge alone (rule R9). However late its hint arrives, it can only add a sibling. Any other
+/// write could undo a delete or an expiry that the primaries have forgotten by then.
+pub(crate) fn is_plain_put(write: &KeyWrite, policy: &BucketPolicy) -> bool {
+    matches!(write.action, Action::Put(_))
+        && write.condition.is_none()
+        && policy.values.has_siblings
+}
+
 /// A planned write that has not been applied or sent yet.
 #[derive(Debug)]
 pub(crate) struct WritePlan {
@@ -164,6 +173,8 @@ pub(crate) struct WritePlan {
     pub(crate) operation: &'static str,
     /// The size of the values and operations, in bytes.
     pub(crate) bytes: usize,
+    /// Whether the write to each key is a [plain put](is_plain_put).
+    pub(crate) has_only_plain_puts: bool,
 }
 
 impl WritePlan {
@@ -179,6 +190,11 @@ impl WritePlan {
         let operation = write.name();
         let bytes = write.bytes();
         let targets = resolve_key_targets(cx, target, session.is_some(), &write)?;
+        let has_only_plain_puts = write
+            .keys
+            .iter()
+            .zip(&targets)
+            .all(|(key_write, target)| is_plain_put(key_write, &target.policy));
         let mut keys = Vec::with_capacity(write.keys.len());
         for ((target, key_write), operations) in targets.into_iter().zip(write.keys).zip(operations)
         {
@@ -198,6 +214,7 @@ impl WritePlan {
             session,
             operation,
             bytes,
+            has_only_plain_puts,
         })
     }
 

@@ -179,6 +179,7 @@ impl Coordinator {
             session: write.session,
             operation: deferred.operation,
             bytes: deferred.bytes,
+            has_only_plain_puts: deferred.has_only_plain_puts,
         };
         if let Err(rejection) = self.begin_pre_read(cx, request_cx.clone(), write_plan) {
             self.send_response(cx, request_cx, Response::Rejected(rejection));
@@ -296,7 +297,8 @@ impl Coordinator {
             return;
         };
         let key = &mut state.write_plan.keys[index];
-        let now_ms = cx.replica.wall_clock().now_ms;
+        let needs_primary =
+            key.plan.needs_primary || key.read_before_write == ReadBeforeWrite::Required;
         let limit = cx.config.limits.siblings_bytes_max;
         match found {
             Ok(found) if key.read_before_write == ReadBeforeWrite::FirstTtl => {
@@ -305,10 +307,7 @@ impl Coordinator {
                     key.plan.expiry_read = ExpiryReadState::FoundFirstTtl;
                 }
             }
-            Ok(found)
-                if !found.has_primary
-                    && !key.plan.can_proceed_with_only_hints(&found.record, now_ms) =>
-            {
+            Ok(found) if needs_primary && !found.has_primary => {
                 let rejection = cx.no_primary_rejection(&key.target);
                 return self.finish(cx, id, Response::Rejected(rejection));
             }

@@ -55,7 +55,12 @@ impl Coordinator {
             .primaries()
             .iter()
             .any(|primary| primary.node == cx.config.me);
-        write.is_local_read = is_primary && plan.only_reads();
+        if !is_primary && !plan.has_only_plain_puts {
+            // This node has lost its replica during the pre-read.
+            let version = cx.layouts.version();
+            return Err(Rejection::LayoutMismatch { version });
+        }
+        write.is_local_read = plan.only_reads();
         write.prefers_primaries = request_cx.ownership.is_some();
 
         check_generation(cx, &plan)?;

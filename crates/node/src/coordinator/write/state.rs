@@ -45,6 +45,8 @@ pub(crate) struct WriteState {
     pub(crate) operation: &'static str,
     /// Whether the write has a condition.
     pub(crate) is_conditional: bool,
+    /// Whether fallbacks may acknowledge the write without any primary.
+    pub(crate) has_only_plain_puts: bool,
     /// Whether fallbacks count only if the primaries cannot meet the quorum. Set for an exclusive
     /// write, and cleared if the primaries are too slow.
     pub(crate) prefers_primaries: bool,
@@ -136,6 +138,7 @@ impl WriteState {
                 .keys
                 .iter()
                 .any(|key| key.plan.condition.is_some()),
+            has_only_plain_puts: write_plan.has_only_plain_puts,
             prefers_primaries: false,
             bytes: write_plan.bytes,
             keys: write_plan.keys.iter().map(KeyState::new).collect(),
@@ -417,7 +420,29 @@ impl WriteState {
                 matches!(ack, Some(AckState::Written | AckState::Failed))
             },
         );
-        w.and(pw).and(dw)
+        w.and(pw).and(dw).and(self.first_primary_state())
+    }
+
+    /// Whether a primary has acknowledged the write, if it needs one (rule R9). The coordinator is
+    /// a primary, but its disk may be slower than the fallbacks, or fail.
+    fn first_primary_state(&self) -> QuorumState {
+        if self.has_only_plain_puts || self.fallbacks.nodes().next().is_none() {
+            return QuorumState::Reached;
+        }
+        let mut primaries = self.contacted();
+        primaries.retain(|node| !self.fallbacks.contains(*node));
+        let has_write = |node: &NodeId| match self.acks.get(node) {
+            Some(AckState::Synced) => true,
+            Some(AckState::Written) => !self.requirements.durable,
+            Some(AckState::Failed) | None => false,
+        };
+        if primaries.iter().any(has_write) {
+            QuorumState::Reached
+        } else if primaries.iter().all(|node| self.acks.contains_key(node)) {
+            QuorumState::Unreachable
+        } else {
+            QuorumState::Pending
+        }
     }
 
     /// Whether the write has fallbacks whose acknowledgements do not count yet.
@@ -524,7 +549,11 @@ impl WriteState {
             .count() as u32;
         let synced = acks.filter(|(_, ack)| **ack == AckState::Synced).count() as u32;
         let w = self.requirements.w.needed();
-        let pw = self.requirements.pw.needed();
+        let pw = self
+            .requirements
+            .pw
+            .needed()
+            .max(u32::from(!self.has_only_plain_puts));
         let (needed, responded) = if stored >= w && primaries < pw {
             (pw, primaries)
         } else if stored >= w && self.requirements.durable {

@@ -128,7 +128,7 @@ impl BucketPurgeJob {
             is_finished = true;
         }
         for (row, record_bytes) in &hints {
-            replica.put_hint_deletion(row, *record_bytes, &mut batch);
+            replica.hints.delete(row, *record_bytes, &mut batch);
         }
         let is_committed = replica.disk.commit(batch).is_ok();
         Ok(PurgeProgress {

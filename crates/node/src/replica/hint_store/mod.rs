@@ -191,16 +191,12 @@ impl HintStore {
         Ok(true)
     }
 
-    /// Adds the deletion of a hint to `batch`, and updates its target's usage. Returns the hint's
-    /// vnode, or `None` if the row is malformed.
-    pub(super) fn delete(
-        &mut self,
-        row: &Bytes,
-        record_bytes: usize,
-        batch: &mut Batch,
-    ) -> Option<VnodeId> {
+    /// Adds the deletion of a hint to `batch`, and updates its target's usage.
+    pub(super) fn delete(&mut self, row: &Bytes, record_bytes: usize, batch: &mut Batch) {
         hints::delete(row.clone(), batch);
-        let HintKey { target, vnode, .. } = HintKey::parse(row)?;
+        let Some(HintKey { target, .. }) = HintKey::parse(row) else {
+            return;
+        };
         let usage = self.usage.entry(target).or_default();
         let size = (row.len() + record_bytes) as u64;
         usage.count = usage.count.checked_sub(1).expect("every hint is counted");
@@ -213,7 +209,6 @@ impl HintStore {
             self.usage.remove(&target);
             self.vnodes.remove(&target);
         }
-        Some(vnode)
     }
 }
 

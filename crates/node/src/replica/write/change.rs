@@ -20,9 +20,8 @@ use crate::replica::Replica;
 use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
-use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
-use crate::replica::write::{KeyMutation, VnodeWrite, WriteResult};
+use crate::replica::write::{KeyMutation, Role, VnodeWrite, WriteResult};
 
 impl KeyMutation {
     /// Whether the write requires a quorum read on every path. An oversized value arrives in parts,
@@ -37,7 +36,7 @@ impl KeyMutation {
     pub(crate) fn needs_only_freshness_check(&self) -> bool {
         self.rules.properties().runs_commands(&self.write.action)
             && self.condition.is_none()
-            && !self.write.needs_value(false)
+            && !self.write.needs_value()
     }
 
     /// Whether the delta must include what the pre-read has found. `record` is the local one.
@@ -120,20 +119,6 @@ impl KeyMutation {
         } else {
             rejection.with_key_prefix(&self.bucket_name, &String::from_utf8_lossy(&self.key))
         }
-    }
-
-    /// Whether the write may proceed although its read returned only `hints`, and reached no
-    /// primary.
-    pub(crate) fn can_proceed_with_only_hints(&self, hints: &Record, now_ms: u64) -> bool {
-        if !self.needs_primary {
-            return true;
-        }
-        let has_commands = self.rules.properties().runs_commands(&self.write.action);
-        if !has_commands || self.condition.is_some() {
-            return false;
-        }
-        let is_present = self.rules.has_value(hints, now_ms).unwrap_or(false);
-        !self.write.needs_value(is_present)
     }
 }
 
@@ -257,11 +242,7 @@ impl<W> Replica<W> {
             let change =
                 self.change(write, key, record, index, role)
                     .and_then(|(mut change, last_dot)| {
-                        // Trim the delta only on a replica. A fallback stores the change as a hint,
-                        // which must be complete.
-                        if role == Role::Replica {
-                            change.omission = key.rules.trim(&mut change.record, record);
-                        }
+                        change.omission = key.rules.trim(&mut change.record, record);
                         if role == Role::Replica && quorate_crdt::adds_value(record, &change.record)
                         {
                             self.disk.check_space_for_bucket(key.bucket)?;
@@ -332,7 +313,7 @@ impl<W> Replica<W> {
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.retains_pre_read_values(&plan.write.action) {
-            self.reject_missing_values(write.vnode, plan, role, record, read)?;
+            self.reject_missing_values(write.vnode, plan, record, read)?;
         }
         let record = if plan.uses_only_confirmed_values() {
             &*confirmed
@@ -349,7 +330,7 @@ impl<W> Replica<W> {
             .expect("the vnode was just loaded");
         let (seen, generator) = dots.seen_and_generator();
         if plan.write.increments_counter() {
-            generator.prepare_for_increment(role);
+            generator.prepare_for_increment();
         }
         let random = if kind.has_commands {
             self.rng.random()
@@ -384,7 +365,6 @@ impl<W> Replica<W> {
                 Role::Replica => &seen,
                 Role::Fallback => &no_dots,
             },
-            is_fallback: role == Role::Fallback,
             marks_absent,
             sync_state,
             now_ms: if keeps_expired { 0 } else { now_ms },
@@ -427,13 +407,10 @@ impl<W> Replica<W> {
         &mut self,
         vnode: VnodeId,
         plan: &KeyMutation,
-        role: Role,
         record: &Record,
         read: &Record,
     ) -> Result<(), Rejection> {
-        // Skip the check on a fallback. It may have been a replica before, but the dots that it saw
-        // then say nothing about its current hints.
-        if role == Role::Fallback || read.live().is_empty() || read == record {
+        if read.live().is_empty() || read == record {
             return Ok(());
         }
         let mut read = Cow::Borrowed(read);

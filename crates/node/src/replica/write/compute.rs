@@ -7,10 +7,9 @@ use quorate_protocol::{Condition, Rejection};
 use crate::replica::Replica;
 use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::corrupt;
-use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::condition::key_changed_rejection;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
-use crate::replica::write::{KeyMutation, VnodeWrite, WriteResult};
+use crate::replica::write::{KeyMutation, Role, VnodeWrite, WriteResult};
 
 impl KeyMutation {
     /// Adapts the mutation to a view that includes all earlier writes to the key. A put or delete

@@ -23,9 +23,17 @@ use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::txn::RecordTxn;
 use crate::replica::units::BatchSize;
-use crate::replica::vnodes::dots::generator::Role;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::merge::MergeSource;
+
+/// The role in which a node writes to a vnode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Role {
+    /// As a replica, to its own record.
+    Replica,
+    /// As a fallback, which stores a plain put as hints for the replicas.
+    Fallback,
+}
 
 /// A write as the coordinator passes it to its local vnode, which alone can create the dots.
 #[derive(Debug)]

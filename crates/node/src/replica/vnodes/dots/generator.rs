@@ -4,15 +4,6 @@
 use quorate_causal::{Actor, Dot, IntervalSet, Record};
 use rand::Rng;
 
-/// The role in which a node writes to a vnode.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
-    /// As a replica, to its own record.
-    Replica,
-    /// As a fallback, to the hints that it stores for replicas.
-    Fallback,
-}
-
 /// The actor id of a vnode, and the counters that it has used.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DotGenerator {
@@ -23,8 +14,8 @@ pub(crate) struct DotGenerator {
     /// The last counter that was used. It is separate from the clock, because a dot that was
     /// created but never committed leaves a gap in the clock.
     last_counter: u64,
-    /// The role in which this actor has incremented a CRDT counter, if it has.
-    counted_as: Option<Role>,
+    /// Whether this actor has incremented a CRDT counter.
+    has_counted: bool,
     /// Whether the local copy of a CRDT counter total that this actor wrote may be stale.
     has_old_total: bool,
 }
@@ -49,29 +40,23 @@ impl DotGenerator {
     /// Call this before incrementing a CRDT total. An actor may only add to its latest total
     /// (decision 23), or the increments in between would be lost. This switches to a new actor id
     /// if the local total may be stale.
-    pub(crate) fn prepare_for_increment(&mut self, role: Role) {
-        if self.has_old_total || self.counted_as.is_some_and(|before| before != role) {
+    pub(crate) fn prepare_for_increment(&mut self) {
+        if self.has_old_total {
             *self = DotGenerator::default();
         }
-        self.counted_as = Some(role);
+        self.has_counted = true;
     }
 
     /// Records that a lost value was restored to this vnode. If this actor wrote the value, the
     /// value may be an outdated counter total.
     pub(crate) fn on_value_restored(&mut self, dot: Dot) {
-        self.has_old_total |= self.counted_as.is_some() && self.actor == Some(dot.actor);
+        self.has_old_total |= self.has_counted && self.actor == Some(dot.actor);
     }
 
     /// Records that a record is corrupt or lost. It may have contained the latest total of this
     /// actor.
     pub(crate) fn on_record_lost(&mut self) {
-        self.has_old_total |= self.counted_as.is_some();
-    }
-
-    /// Records that the hints on this node may no longer contain the latest total of this actor.
-    /// This happens when a hint is deleted, or when a write is stored only on the primaries.
-    pub(crate) fn mark_hinted_totals_stale(&mut self) {
-        self.has_old_total |= self.counted_as == Some(Role::Fallback);
+        self.has_old_total |= self.has_counted;
     }
 
     /// Whether this vnode has created the dot since startup, judging by its actor id.
@@ -110,36 +95,23 @@ mod tests {
         let first = generator.next_dot(&mut rng);
         // The actor has not incremented anything yet, so it cannot have a stale total.
         generator.on_value_restored(first);
-        generator.prepare_for_increment(Role::Replica);
-        let mut actor_of_increment = |generator: &mut DotGenerator, role| {
-            generator.prepare_for_increment(role);
+        generator.prepare_for_increment();
+        let mut actor_of_increment = |generator: &mut DotGenerator| {
+            generator.prepare_for_increment();
             generator.next_dot(&mut rng).actor
         };
-        assert_eq!(
-            actor_of_increment(&mut generator, Role::Replica),
-            first.actor
-        );
+        assert_eq!(actor_of_increment(&mut generator), first.actor);
         let foreign_dot = Dot {
             actor: Actor(1),
             counter: 1,
         };
         generator.on_value_restored(foreign_dot);
-        generator.mark_hinted_totals_stale();
-        assert_eq!(
-            actor_of_increment(&mut generator, Role::Replica),
-            first.actor
-        );
+        assert_eq!(actor_of_increment(&mut generator), first.actor);
         generator.on_value_restored(first);
-        let second = actor_of_increment(&mut generator, Role::Replica);
+        let second = actor_of_increment(&mut generator);
         assert_ne!(second, first.actor);
-        assert_eq!(actor_of_increment(&mut generator, Role::Replica), second);
-        let third = actor_of_increment(&mut generator, Role::Fallback);
-        assert_ne!(third, second);
-        assert_eq!(actor_of_increment(&mut generator, Role::Fallback), third);
-        generator.mark_hinted_totals_stale();
-        let fourth = actor_of_increment(&mut generator, Role::Fallback);
-        assert_ne!(fourth, third);
+        assert_eq!(actor_of_increment(&mut generator), second);
         generator.on_record_lost();
-        assert_ne!(actor_of_increment(&mut generator, Role::Fallback), fourth);
+        assert_ne!(actor_of_increment(&mut generator), second);
     }
 }

@@ -88,11 +88,6 @@ impl VnodeDots {
         }
     }
 
-    /// Records that the hints on this node may no longer contain this vnode's latest CRDT totals.
-    pub(crate) fn mark_hinted_totals_stale(&mut self) {
-        self.generator.mark_hinted_totals_stale();
-    }
-
     /// Records that a record of this vnode is corrupt or lost.
     pub(crate) fn on_record_lost(&mut self) {
         self.generator.on_record_lost();
