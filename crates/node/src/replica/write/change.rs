@@ -233,6 +233,10 @@ impl<W> Replica<W> {
         {
             return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
         }
+        // Do this before the first key, so that all dots of a write have the same actor id.
+        if write.keys.iter().any(|key| key.write.increments_counter()) {
+            self.vnodes.generator(write.vnode).prepare_for_increment();
+        }
         let mut changes = Vec::with_capacity(write.keys.len());
         let mut steps = 0;
         let mut reply_bytes = 0;
@@ -329,9 +333,6 @@ impl<W> Replica<W> {
             .dots_mut(write.vnode)
             .expect("the vnode was just loaded");
         let (seen, generator) = dots.seen_and_generator();
-        if plan.write.increments_counter() {
-            generator.prepare_for_increment();
-        }
         let random = if kind.has_commands {
             self.rng.random()
         } else {
