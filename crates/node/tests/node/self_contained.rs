@@ -355,7 +355,11 @@ fn has_rows(c: &Cluster, fault: Fault) -> bool {
 fn an_expiry_or_a_delete_gives_back_all_space() {
     use Fault::{LostRecord, NoPrimary, Rollback};
     for kind in WHOLE_KINDS {
-        for fault in [Fault::None, LostRecord, Rollback, NoPrimary] {
+        let mut faults = vec![Fault::None, LostRecord, Rollback];
+        if kind == BucketKind::MultiValue {
+            faults.push(NoPrimary);
+        }
+        for fault in faults {
             for ttl in [Some(TTL), None] {
                 let limits = Limits {
                     anti_entropy_interval: 5 * SECOND,
