@@ -4,7 +4,8 @@
 //!
 //! Counting requests would not do, because a reverted node continues to send on its dead
 //! connections, and may catch up with the count. So request ids advance by a step that depends on
-//! the time, and two continuations of one snapshot use different ids.
+//! the time, and two continuations of one snapshot use different ids. Timers can fire at the same
+//! times in both, so each received request advances the ids too.
 
 use std::collections::VecDeque;
 
@@ -60,7 +61,7 @@ impl RequestLedger {
         self.last_id
     }
 
-    /// The latest id that [`RequestLedger::next_id`] has returned.
+    /// An upper bound of the ids so far. All later ids are greater.
     pub(crate) fn last_id(&self) -> RequestId {
         self.last_id
     }
@@ -96,6 +97,7 @@ impl RequestLedger {
 
     /// Records a request from another node.
     pub(crate) fn record_received(&mut self, from: NodeId, id: RequestId) {
+        self.last_id.0 += 1;
         let peer = self.peers.entry(from).or_default();
         let is_overtaken = peer
             .received

@@ -38,7 +38,10 @@ struct NodeSnapshot {
     node: usize,
     epoch: u64,
     commits: u64,
-    /// The requests that the node has sent since the snapshot.
+    /// Whether the node has received a request since the snapshot. Until then, it sends only what
+    /// it will send again after the revert.
+    has_diverged: bool,
+    /// The requests that the node has sent since it diverged.
     sent: BTreeSet<RequestId>,
     /// The running processes that have received one of them.
     receivers: BTreeSet<usize>,
@@ -82,6 +85,7 @@ impl Snapshot {
                 node,
                 epoch: host.epoch,
                 commits: host.node.as_ref()?.inspect().commits(),
+                has_diverged: false,
                 sent: BTreeSet::new(),
                 receivers: BTreeSet::new(),
             });
@@ -150,6 +154,7 @@ impl Fault for RevertFault {
         for copy in copies {
             match observation {
                 Observation::Starting(node) if node == copy.node => {
+                    copy.has_diverged = true;
                     copy.sent.clear();
                     copy.receivers.clear();
                 }
@@ -160,8 +165,13 @@ impl Fault for RevertFault {
                     from,
                     message: Message::Replica(id, ..),
                     ..
-                } if from == copy.node => {
+                } if from == copy.node && copy.has_diverged => {
                     copy.sent.insert(*id);
+                }
+                Observation::BeforeInput(to, Input::Message(_, Message::Replica(..)))
+                    if to == copy.node =>
+                {
+                    copy.has_diverged = true;
                 }
                 Observation::BeforeInput(to, Input::Message(_, Message::Replica(id, ..)))
                     if copy.sent.contains(id) =>
