@@ -12,6 +12,7 @@
 //!   such mutant.
 //! - [`run`]: runs the model checker and reports the result.
 //! - [`consensus`]: a separate model of linearizable buckets (L3 to L14).
+//! - [`fencing`]: separate models of the permission tokens of write owners (R19).
 //! - [`layouts`]: separate models of how a layout is chosen and changed (R4, R12, A2, A9).
 //! - [`ownership`]: a separate model of write ownership (R19).
 //! - [`witnesses`]: a separate model of which nodes remember a node's commits (R2).
@@ -21,6 +22,7 @@
 
 pub mod consensus;
 pub mod explore;
+pub mod fencing;
 pub mod invariants;
 pub mod layouts;
 pub mod ownership;
