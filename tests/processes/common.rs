@@ -61,6 +61,15 @@ pub(crate) fn start_redis(nodes: u16, options: &[&str]) -> (Cluster, Vec<String>
     })
 }
 
+/// Creates the first Redis database, with transactions across hash tags.
+pub(crate) fn allow_non_atomic_multi(cluster: &Cluster) {
+    run(
+        cluster,
+        0,
+        "bucket create redis-0 --kind redis --non-atomic-multi true",
+    );
+}
+
 /// Sends these commands, and returns all replies.
 pub(crate) fn call_redis(address: &str, commands: &str) -> String {
     let mut client = TcpStream::connect(address).unwrap();

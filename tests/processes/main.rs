@@ -71,6 +71,7 @@ mod recovery_guide;
 mod redis;
 mod redis_channels;
 mod redis_copies;
+mod redis_decisions;
 mod redis_hash_tags;
 mod redis_hostile;
 mod redis_keys;

@@ -133,7 +133,10 @@ fn a_copy_cannot_read_or_change_the_original_whichever_starts_first() {
     let refusal = run(&copy, 1, &move_all_command(&copy, 1));
     assert_says(&refusal, "node-1 still responds at its old address");
     assert_has_keys(&original, "original");
-    assert_says(&run(&original, 0, "status"), "Duplicate node");
+    // The warning waits until the copy cannot be mistaken for a node that has restarted.
+    assert!(wait_until(SOON, || {
+        original.cli(&["status"]).text().contains("Duplicate node")
+    }));
 }
 
 #[test]

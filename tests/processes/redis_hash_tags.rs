@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_tests::RedisClient;
 use quorate_tests::checker::StopOnDrop;
 
-use crate::common::start_redis;
+use crate::common::{allow_non_atomic_multi, start_redis};
 
 /// Sends commands together, and returns the last reply. Spaces divide their arguments.
 pub(crate) fn pipeline(client: &mut RedisClient, lines: &[&str]) -> String {
@@ -87,7 +87,8 @@ fn transfers_within_a_hash_tag_are_atomic_and_never_lost() {
 #[test]
 #[ignore = "slow"]
 fn exec_writes_to_no_hash_tag_if_a_watched_key_changed() {
-    let (_cluster, addresses) = start_redis(3, &[]);
+    let (cluster, addresses) = start_redis(3, &[]);
+    allow_non_atomic_multi(&cluster);
     let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
     let elsewhere = ["MULTI", "INCR elsewhere", "EXEC"];
     for change in ["SET w 1", "SET w 1", "EXPIRE w 100", "DEL w"] {
@@ -152,7 +153,7 @@ fn watch_notices_a_new_key_that_a_flush_removes() {
     let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
     // The first round has no bucket yet.
     for flush in ["FLUSHDB", "FLUSHDB", "FLUSHALL"] {
-        for command in ["INCR {k}:claims", "INCR elsewhere", "PING"] {
+        for command in ["INCR {k}:claims", "PING"] {
             assert_eq!(call(&mut client, "WATCH k"), "+OK");
             assert_eq!(call(&mut other, "SET k 1"), "+OK");
             assert_eq!(call(&mut other, flush), "+OK");
@@ -279,7 +280,8 @@ fn commands_that_exceed_the_batch_limits_are_split() {
 #[test]
 #[ignore = "slow"]
 fn multi_key_commands_keep_their_guarantees_with_large_values() {
-    let (_cluster, addresses) = start_redis(1, &[]);
+    let (cluster, addresses) = start_redis(1, &[]);
+    allow_non_atomic_multi(&cluster);
     let mut client = RedisClient::connect(&addresses[0]);
     let mut fits = |len: &usize| call(&mut client, &format!("SETRANGE a {len} x")).starts_with(':');
     // The largest value is too large for the request that would copy it.

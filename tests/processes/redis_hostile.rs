@@ -13,7 +13,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use crate::common::start_redis;
+use crate::common::{allow_non_atomic_multi, start_redis};
 
 /// The memory of a frontend for the replies of one address, and what a node needs besides. Each
 /// request here once took more than 1,000 MiB.
@@ -105,7 +105,8 @@ fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
 #[test]
 #[ignore = "slow"]
 fn bytes_created_by_setrange_count_as_request_bytes() {
-    let (_cluster, addresses) = start_redis(1, &[]);
+    let (cluster, addresses) = start_redis(1, &[]);
+    allow_non_atomic_multi(&cluster);
     let mut client = RedisClient::connect(&addresses[0]);
     let mut transaction = |keys: [&str; 2]| {
         let lines = keys.map(|key| format!("SETRANGE {key} 5000000 x\r\n"));

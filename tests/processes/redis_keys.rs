@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, RedisClient, http};
 
-use crate::common::start_redis;
+use crate::common::{allow_non_atomic_multi, start_redis};
 
 const INCREMENT: &str = "return redis.call('INCR', KEYS[1])";
 
@@ -154,7 +154,8 @@ fn a_setting_turns_scripts_off() {
 #[test]
 #[ignore = "slow"]
 fn concurrent_renames_have_one_winner_and_accurate_replies() {
-    let (_cluster, addresses) = start_redis(3, &[]);
+    let (cluster, addresses) = start_redis(3, &[]);
+    allow_non_atomic_multi(&cluster);
     let [mut first, mut second] = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
     for round in 0..30 {
         let [a, b, c] = ["a", "b", "c"].map(|name| format!("{name}{round}"));

@@ -2,12 +2,13 @@
 
 use quorate_tests::{Cluster, RedisClient};
 
-use crate::common::start_redis;
+use crate::common::{allow_non_atomic_multi, start_redis};
 use crate::redis_hash_tags::{call, pipeline};
 
 /// A node on which the list `{q}todo` has one element, and the list `{q}done` is full.
 fn start() -> (Cluster, RedisClient) {
     let (cluster, addresses) = start_redis(1, &[]);
+    allow_non_atomic_multi(&cluster);
     let mut client = RedisClient::connect(&addresses[0]);
     let fill = format!("RPUSH {{q}}done{}", " x".repeat(10_000));
     assert_eq!(

@@ -236,6 +236,7 @@ fn the_upgrade_to_level_2_waits_for_hints() {
     set_first_feature_level(&cluster.dir().join("cluster"));
     cluster.start_all();
     cluster.ok(&["bucket", "create", "b"]);
+    cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     // With a full disk, the node is reachable, but accepts neither puts nor their hints.
     cluster.stop_node(4, END_MAX);
     cluster.start_node_with(4, |_, server| {
@@ -253,6 +254,7 @@ fn the_upgrade_to_level_2_waits_for_hints() {
     let mut upgrade = Process::start(&mut command, cluster.dir(), "upgrade");
     let log = await_log(&upgrade, "waiting for the delivery of hints", 1);
     assert_says(&log, "for node-4");
+    assert_says(&log, "Redis database 'redis-0' will reject");
     upgrade.kill();
 
     cluster.stop_node(4, END_MAX);

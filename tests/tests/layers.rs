@@ -149,7 +149,7 @@ fn protocol_imports_follow_the_layers() {
          revocations timestamp",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
          latency lock regions repair top trace value",
-        "bucket_group key_change",
+        "bucket_group key_change ownership",
         "consensus",
         "coverage explanation openapi options quorum_timeout",
         "bucket write",
@@ -297,7 +297,7 @@ fn redis_frontend_imports_follow_the_layers() {
     ];
     assert_layers("gateway", &["redis", "execution"], execution);
     let connection = &[
-        "info multi",
+        "atomicity info multi",
         "frontend",
         "inbox session",
         "dispatch",

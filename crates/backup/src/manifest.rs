@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::key::Salt;
 use crate::lineage::{HistoryId, Lineage, Receipt};
 use crate::repository::{Repository, damaged};
+use crate::settings::property;
 
 /// The newest format that this version can read. The [crate documentation](crate#later-versions)
 /// explains when to increment it.
@@ -308,16 +309,34 @@ impl Manifest {
         let plain = repository.get_sealed(path, SEALED_BYTES_MAX).await?;
         let header: ManifestHeader = rmp_serde::from_slice(&plain).map_err(|_| damaged(path))?;
         match rmp_serde::from_slice::<Manifest>(&plain) {
-            Ok(manifest) if header.format <= FORMAT => {
+            Ok(mut manifest) if header.format <= FORMAT => {
                 if manifest.has_overflowing_totals() {
                     return Err(damaged(path));
                 }
+                manifest.remove_implied_local_conditions();
                 Ok(manifest)
             }
             _ => Err(Error::UnsupportedVersion {
                 path: path.to_owned(),
                 version: header.version,
             }),
+        }
+    }
+
+    /// Versions before 0.4 listed `local_conditions` for every Redis database. Restoring it would
+    /// let each region hand out the same locks, although no user has chosen that.
+    fn remove_implied_local_conditions(&mut self) {
+        if !self.version.starts_with("0.2.") && !self.version.starts_with("0.3.") {
+            return;
+        }
+        let lists = self
+            .buckets
+            .iter_mut()
+            .filter_map(|it| it.properties.as_mut());
+        for properties in lists {
+            if property(properties, "kind") == Some("redis") {
+                properties.retain(|(name, _)| name != "local_conditions");
+            }
         }
     }
 
@@ -449,6 +468,33 @@ mod tests {
         assert!(!manifest.has_overflowing_totals());
         let loaded = Manifest::load(&repository, &path).await;
         assert!(matches!(loaded, Err(Error::Damaged { .. })), "{loaded:?}");
+    }
+
+    #[tokio::test]
+    async fn only_chosen_local_conditions_are_restored() {
+        let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
+        for (version, kind, is_kept) in [
+            ("0.3.0", "redis", false),
+            ("0.3.0", "map", true),
+            ("0.4.0", "redis", true),
+        ] {
+            let properties = [("kind", kind), ("local_conditions", "true")];
+            let mut manifest = manifest_with_runs(&[]);
+            manifest.version = version.to_owned();
+            manifest.buckets.push(BucketManifest {
+                name: "b".to_owned(),
+                properties: Some(properties.map(|(a, b)| (a.to_owned(), b.to_owned())).into()),
+                generation: 1,
+                keys: 0,
+                home: None,
+                defaults: Vec::new(),
+            });
+            manifest.save(&repository, COMPLETE).await.unwrap();
+            let path = manifest.path(&repository, COMPLETE);
+            let loaded = Manifest::load(&repository, &path).await.unwrap();
+            let properties = loaded.buckets[0].properties.as_ref().unwrap();
+            assert_eq!(property(properties, "local_conditions").is_some(), is_kept);
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ VALUES: dict[str, Any] = {
     **dict.fromkeys(["r", "w", "pr", "pw", "dw", "n", "min", "max", "max_siblings", "limit"], 2),
     **dict.fromkeys(["ttl", "ttl_if_new", "touch", "timeout", "increment"], 60),
     **dict.fromkeys(["if_absent", "if_present", "retry", "extend_only", "reverse", "atomic"], True),
-    **dict.fromkeys(["return_body", "local_conditions"], True),
+    **dict.fromkeys(["return_body", "local_conditions", "non_atomic_multi"], True),
     **dict.fromkeys(["context", "if_match", "op_id", "content_type", "group_by", "kind"], "text"),
     **dict.fromkeys(["value", "json", "start", "end", "after", "keyspace"], "text"),
     **dict.fromkeys(["add", "remove", "regions"], ["text"]),

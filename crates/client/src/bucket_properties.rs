@@ -223,6 +223,10 @@ impl EnsureBucketRequest {
         /// cross-region round trips, but one competing write can succeed in each region.
         local_conditions(are_local: bool) => local_conditions = are_local;
 
+        /// Sets whether a Redis database accepts `MULTI` and `RENAME` across hash tags, although
+        /// they are not atomic.
+        non_atomic_multi(is_allowed: bool) => non_atomic_multi = is_allowed;
+
         /// Sets the TTL for new values whose write does not specify one.
         default_ttl(ttl: impl Into<Ttl>) => ttl = ttl.into().0;
 
@@ -291,6 +295,7 @@ fn is_up_to_date(current: &quorate_protocol::BucketDescription, desired: &Proper
         consistency,
         keyspace,
         skip_unreachable_regions: _,
+        non_atomic_multi,
     } = desired;
     current.created
         && satisfies(&*current.kind, &kind.map(BucketKind::name))
@@ -308,6 +313,7 @@ fn is_up_to_date(current: &quorate_protocol::BucketDescription, desired: &Proper
         && satisfies(current.ttl_ms.map_or(Unlimited, Ms), ttl)
         && satisfies(current.sloppy, sloppy)
         && satisfies(current.local_conditions, local_conditions)
+        && satisfies(current.non_atomic_multi == Some(true), non_atomic_multi)
 }
 
 impl Bucket {

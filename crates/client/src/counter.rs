@@ -103,8 +103,8 @@ impl IncrementRequest {
     /// nothing changes and [`Error::is_condition_failed`](crate::Error::is_condition_failed) is
     /// true. A request accepts either `min` or `max`: use `min` to subtract, and `max` to add.
     ///
-    /// During node failures or network partitions, concurrent requests can violate the bound unless
-    /// the bucket is [linearizable](crate::Consistency::Linearizable).
+    /// A request with an unknown outcome can take the counter beyond the bound, unless the
+    /// bucket is [linearizable](crate::Consistency::Linearizable).
     pub fn min(self, min: i64) -> Self {
         self.with_bound(Bound::Min(min))
     }

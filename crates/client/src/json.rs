@@ -112,12 +112,13 @@ impl Bucket {
     ///
     /// Unless the bucket is [linearizable](crate::Consistency::Linearizable):
     ///
-    /// - While nodes are down, partitioned or slow, two concurrent updates can both succeed and
-    ///   leave siblings for the next update to merge. Use a [`counter`](Self::counter) if every
-    ///   increment must count.
+    /// - Without a majority of the primaries in the home region, the result is stored without a
+    ///   condition. Concurrent updates then leave siblings for the next update to merge. Use a
+    ///   [`counter`](Self::counter) if every increment must count.
     /// - If no primary is reachable, the closure receives only the values on fallback nodes,
-    ///   usually none, and its result becomes a sibling. The update fails instead in an `lww`
-    ///   bucket, with `pr` or `sloppy(false)`, or if the closure receives and stores nothing.
+    ///   usually none.
+    /// - In both cases, the update fails instead in an `lww` bucket, with `pr` or `sloppy(false)`,
+    ///   or if the closure receives and stores nothing.
     /// - A delete between the read and the write restarts the update, unless the key had siblings.
     ///   An update can survive a concurrent delete; store a marker value instead if that matters.
     ///
@@ -277,7 +278,7 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
         let deadline = deadline(self.builder.timeout);
         let mut last = ExplainOutput::unsent(Ok(()));
         let result = match self.retry_on_conflict(deadline, None, &mut last).await {
-            Err(error) if may_use_fallbacks(self.bucket(deadline), options, &error).await => {
+            Err(error) if may_omit_condition(self.bucket(deadline), options, &error).await => {
                 let pr = Some(Quorum::Count(0));
                 self.builder.request.options = Options { pr, ..options };
                 self.retry_on_conflict(deadline, Some(error), &mut last)
@@ -288,12 +289,13 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
         last.and_then(|()| result)
     }
 
-    /// Runs the read-modify-write loop. `no_primary` is the error from an earlier attempt that
-    /// reached no primary. `last` receives the explanation and fencing token of each request.
+    /// Runs the read-modify-write loop. `unavailable` is the error from an earlier attempt that
+    /// reached too few primaries. `last` receives the explanation and fencing token of each
+    /// request.
     async fn retry_on_conflict(
         &mut self,
         deadline: Instant,
-        no_primary: Option<Error>,
+        unavailable: Option<Error>,
         last: &mut ExplainOutput<()>,
     ) -> Result<R, Error> {
         let mut backoff = BACKOFF_INITIAL;
@@ -317,17 +319,21 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
                     // Release the key reservation early by sending a put that always fails.
                     let _ = put.if_match(NO_DOT).await;
                 }
-                // If no primary was reachable and no value was found, return the error, so that the
+                // If primaries were missing and no value was found, return the error, so that the
                 // caller does not mistake an unreadable key for an absent one.
-                return match no_primary {
+                return match unavailable {
                     Some(error) if object.is_none() => Err(error),
                     _ => Ok(output),
                 };
             };
-            let put = match no_primary {
+            let put = match unavailable {
                 None => put.json(value).condition(condition),
-                // Fallbacks check no conditions. A concurrent update becomes a sibling.
-                Some(_) => put.json(value),
+                // A condition needs a majority. A concurrent update becomes a sibling.
+                Some(_) => put.json(value).options(Options {
+                    r: None,
+                    pr: None,
+                    ..self.builder.request.options
+                }),
             };
             let put = Box::pin(put.context(object.map(|object| object.context)).run());
             match last.record(put.await) {
@@ -347,19 +353,19 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
     }
 }
 
-/// Returns whether an update may continue with only fallback nodes after this error. This is never
-/// allowed in an `lww` bucket, where the update would overwrite a value that it could not read.
-async fn may_use_fallbacks(bucket: Bucket, options: Options, error: &Error) -> bool {
+/// Returns whether an update may continue without a condition after this error. This is never
+/// allowed in an `lww` bucket, where the update would overwrite a value that it has not seen.
+async fn may_omit_condition(bucket: Bucket, options: Options, error: &Error) -> bool {
     use quorate_protocol::Rejection::Unavailable;
 
-    let lacks_primary = matches!(
+    let lacks_majority = matches!(
         error,
         Error::Rejected {
-            rejection: Unavailable { responded: 0, .. },
+            rejection: Unavailable { .. },
             ..
         }
     );
-    if !lacks_primary || options.pr.is_some() || options.sloppy == Some(false) {
+    if !lacks_majority || options.pr.is_some() || options.sloppy == Some(false) {
         return false;
     }
     let description = bucket.manage(BucketAction::Show).await;

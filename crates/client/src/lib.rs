@@ -136,9 +136,9 @@
 //! [`if_match`](PutRequest::if_match) and [counter bounds](IncrementRequest::min) make a write
 //! conditional. If the condition fails, nothing changes and [`Error::is_condition_failed`] is true.
 //!
-//! In a healthy cluster, only one of several competing writes succeeds. During node failures or
-//! network partitions, two can. A [linearizable](Consistency::Linearizable) bucket rules this out,
-//! but is unavailable without a majority of the primaries.
+//! Only one of several competing writes succeeds. This needs a majority of the key's primaries in
+//! the bucket's home region. A write with an unknown outcome can still take effect beside the
+//! winner, unless the bucket is [linearizable](Consistency::Linearizable).
 //!
 //! # Request options
 //!

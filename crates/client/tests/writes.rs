@@ -55,6 +55,7 @@ impl MockNode {
             ttl_ms: None,
             sloppy: true,
             local_conditions: false,
+            non_atomic_multi: None,
             group_by: None,
             consistency: Consistency::Eventual,
             keyspace: "default".to_owned(),

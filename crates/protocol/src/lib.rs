@@ -42,6 +42,7 @@ mod notify;
 mod openapi;
 mod options;
 mod overload;
+mod ownership;
 mod principal;
 mod quorum;
 mod quorum_timeout;
@@ -127,8 +128,8 @@ pub use maintenance::{
     RootRequest, StreamPage, StreamRequest, TombstonesRequest, TreeRangesRequest, VnodeTombstones,
 };
 pub use message::{
-    BucketsRequest, DecodeError, FORMAT, Header, MergeRequest, Message, OwnershipId, ReadRequest,
-    ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
+    BucketsRequest, DecodeError, FORMAT, Header, MergeRequest, Message, ReadRequest, ReplicaReply,
+    ReplicaRequest, Route, decode_value, encode_value,
 };
 pub use node_set::{NodeSet, node_set};
 pub use notify::{
@@ -139,6 +140,7 @@ pub use notify::{
 pub use openapi::OptionalQuorum;
 pub use options::Options;
 pub use overload::{OverloadStatus, ThrottledClient};
+pub use ownership::{OwnershipClaim, OwnershipId, PermissionToken};
 pub use principal::Principal;
 pub use quorum::{QUORUM_COUNT_MAX, Quorum};
 pub use quorum_timeout::{QuorumFailureCause, QuorumTimeout, outcome_text};

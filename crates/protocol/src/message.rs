@@ -21,6 +21,7 @@ use crate::key_change::{KeyChange, MissingDependencies};
 use crate::layouts::{LayoutReply, LayoutRequest};
 use crate::listing::{ScanPage, ScanRequest};
 use crate::maintenance::{MaintenanceReply, MaintenanceRequest};
+use crate::ownership::{OwnershipClaim, OwnershipId, PermissionToken};
 use crate::principal::Principal;
 use crate::quorum_timeout::QuorumTimeout;
 use crate::request::Request;
@@ -72,6 +73,10 @@ pub struct Header {
     /// For [`Request::Buckets`]: whether the node first merges the bucket tables of its peers, and
     /// responds with [`Response::MergedBuckets`]. Version 0.2 ignores this field.
     pub merges_tables: Option<bool>,
+    /// For an exclusive write and its pre-read: the receiver's permission, which the sender holds.
+    /// The receiver replies with [`ReplicaReply::Revoked`] if it is no longer valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub permission: Option<PermissionToken>,
     /// Whether the value of this get counts against the frontends' response memory limit. The
     /// node's driver sets this field, which is not part of the wire format.
     #[serde(skip)]
@@ -110,25 +115,20 @@ pub enum ReplicaRequest {
     Maintenance(Box<MaintenanceRequest>),
     /// A message about layouts.
     Layout(Box<LayoutRequest>),
-    /// Requests write ownership for the sender. The receiver replies once its own exclusive writes
-    /// have finished. It must regain ownership before it starts another exclusive write.
+    /// Like [`ReplicaRequest::Permission`], but the reply has no token. Linearizable buckets use it,
+    /// and all buckets at feature level 1.
     Ownership(OwnershipId),
     /// Announces that the sender is shutting down. The receiver stops forwarding requests to the
     /// sender, and replies once all previously forwarded requests have completed.
     Stopping,
     /// A Paxos request to an acceptor of a linearizable vnode.
     Consensus(Box<ConsensusRequest>),
-}
-
-/// Identifies a scope of write ownership: the exclusive writes that only one replica at a time may
-/// coordinate.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct OwnershipId {
-    /// The vnode that holds the keys.
-    pub vnode: VnodeId,
-    /// Whether the buckets use `local_conditions`, in which case each region has its own owner.
-    pub is_local: bool,
+    /// Requests the receiver's permission to be the write owner. The receiver grants it once its
+    /// own writes have finished, and gives up the sender's permission.
+    Permission(OwnershipClaim),
+    /// Asks the receiver to finish its writes and to give up the sender's permission, because a
+    /// third replica has claimed it.
+    Recall(OwnershipClaim),
 }
 
 /// Asks for the bucket table.
@@ -293,7 +293,8 @@ pub enum ReplicaReply {
         #[serde(with = "crate::ids::node_numbers")]
         Vec<NodeId>,
     ),
-    /// The reply to [`ReplicaRequest::Ownership`] and to [`ReplicaRequest::Stopping`].
+    /// The reply to [`ReplicaRequest::Ownership`], [`ReplicaRequest::Recall`] and
+    /// [`ReplicaRequest::Stopping`].
     Done,
     /// The reply to [`ReplicaRequest::Consensus`].
     Vote(Vote),
@@ -301,6 +302,11 @@ pub enum ReplicaReply {
     MissingDependencies(Box<MissingDependencies>),
     /// The replica's record has the [checksum](ReadRequest::checksum) in the request.
     SameRecord,
+    /// The reply to [`ReplicaRequest::Permission`].
+    Granted(PermissionToken),
+    /// The replica has done nothing, because the request's [permission](Header::permission) is no
+    /// longer valid.
+    Revoked(PermissionToken),
 }
 
 /// A protocol message. Certificate renewal uses the separate
@@ -431,6 +437,8 @@ messages! {
     25 (id, header) => Message::Replica(id, header, ReplicaRequest::Stopping);
 
     26 (id, header, request) => Message::Replica(id, header, ReplicaRequest::Consensus(request));
+    27 (id, header, claim) => Message::Replica(id, header, ReplicaRequest::Permission(claim));
+    28 (id, header, claim) => Message::Replica(id, header, ReplicaRequest::Recall(claim));
     // Kind 30 is the hello: see the `kind` module.
     31 (id, reply) => Message::Reply(id, reply);
 }

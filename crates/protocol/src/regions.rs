@@ -18,6 +18,10 @@ pub struct RegionReplicas {
     pub replicas: u32,
     /// The number of replicas that are reachable or have responded.
     pub responded: u32,
+    /// The Redis database whose home this region is, if a command from another region has failed
+    /// for that reason.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub home_of: Option<String>,
 }
 
 /// Formats the per-region counts in an error message: ` (region ap has 0 of 3)`.
@@ -31,6 +35,7 @@ impl fmt::Display for RegionsDisplay<'_> {
                 region,
                 replicas,
                 responded,
+                ..
             } = reported;
             write!(
                 f,
@@ -92,6 +97,7 @@ mod tests {
             region: region.into(),
             replicas: 3,
             responded,
+            home_of: None,
         };
         assert_eq!(RegionsDisplay(&[]).to_string(), "");
         assert_eq!(

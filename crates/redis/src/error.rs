@@ -24,6 +24,9 @@ pub enum Error {
     /// Quorate does not support this command, or this form of it.
     #[error("ERR {0}")]
     Unsupported(Sentence),
+    /// The command or transaction could not be atomic, because its keys have several hash tags.
+    #[error("CROSSSLOT {0}")]
+    CrossSlot(Sentence),
     /// A key, a value or a script exceeds a limit.
     #[error("ERR {0}")]
     TooLarge(Sentence),
@@ -121,6 +124,7 @@ impl Error {
             Error::WrongType | Error::OverBudget => 0,
             Error::Invalid(message)
             | Error::Unsupported(message)
+            | Error::CrossSlot(message)
             | Error::TooLarge(message)
             | Error::OutOfMemory(message)
             | Error::NoAuth(message)

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::commands::keys::{IF_VERSION, RESTORE, RESTORE_MORE, VERSION};
-use crate::commands::sorted_sets::has_condition;
+use crate::commands::sorted_sets::add_options;
 use crate::commands::{hashes, lists, sets, sorted_sets};
 use crate::table::OnValue;
 use crate::{Command, Effect, ExecutionMode, RedisValue, ReplyAggregation, number};
@@ -32,6 +32,15 @@ impl Eq for KeyCommand {}
 /// Whether an `EXPIRE` has a positive time, and no condition.
 fn is_plain_expiry(arguments: &[Bytes]) -> bool {
     matches!(arguments, [time] if number(time) > Some(0))
+}
+
+/// Whether any of the options has one of these names, ignoring case.
+fn has_option<'a>(mut options: impl Iterator<Item = &'a Bytes>, names: &[&str]) -> bool {
+    options.any(|option| {
+        names
+            .iter()
+            .any(|name| option.eq_ignore_ascii_case(name.as_bytes()))
+    })
 }
 
 impl KeyCommand {
@@ -235,6 +244,19 @@ impl KeyCommand {
         matches!(self.command.effect, Effect::Counts)
     }
 
+    /// Whether the reply decides something between concurrent clients, such as who gets a lock, a
+    /// number or an element. Two such commands must not both succeed on the same old value.
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        match self.command.name {
+            "setnx" | "hsetnx" | "getset" | "getdel" => true,
+            "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" => true,
+            "set" => has_option(self.arguments.iter().skip(1), &["nx", "get"]),
+            "zadd" => has_option(add_options(&self.arguments), &["nx", "gt", "lt", "incr"]),
+            _ => self.increments_counter(),
+        }
+    }
+
     /// Whether any of these commands needs the key's current value. Conditional commands, removals
     /// and reads need it. Increments and additions can be merged into the value later, although
     /// their replies then reflect only the known part of the value.
@@ -247,7 +269,7 @@ impl KeyCommand {
         {
             let is_unconditional = match command.command.name {
                 "hset" | "hmset" | "sadd" | "lpush" | "rpush" => true,
-                "zadd" => !has_condition(&command.arguments),
+                "zadd" => !has_option(add_options(&command.arguments), &["nx", "xx", "gt", "lt"]),
                 // Let an unconditional EXPIRE after an addition run without the full value.
                 // Otherwise, a rate limiter could create its counter but fail to set the TTL.
                 "expire" | "pexpire" | "expireat" | "pexpireat" => {

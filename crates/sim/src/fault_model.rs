@@ -272,6 +272,25 @@ impl FaultModel {
         faults
     }
 
+    /// Draws the faults of the `exclusive` profiles. They move write ownership, and lose no data.
+    fn draw_for_exclusive(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
+        use FaultKind::{Crash, CutLink, OneWay, Partition, Pause, Reset, Stop};
+        let ordinary = Profile {
+            exclusive: false,
+            ..profile.clone()
+        };
+        let mut kinds = vec![Crash, CutLink, OneWay, Partition, Pause, Reset, Stop];
+        kinds.retain(|_| rng.random_bool(0.5));
+        kinds.push([CutLink, Pause][rng.random_range(0..2)]);
+        FaultModel {
+            kinds,
+            fault_gap_us: rng.random_range(500_000..3_000_000),
+            os_durability: false,
+            slow_link_delay_us: 0,
+            ..FaultModel::draw(&ordinary, rng)
+        }
+    }
+
     /// Draws the faults of a run. One run in ten has none, because some guarantees hold only in a
     /// healthy cluster.
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
@@ -280,6 +299,9 @@ impl FaultModel {
         }
         if profile.linearizable && profile.faults {
             return FaultModel::draw_for_linearizable(profile, rng);
+        }
+        if profile.exclusive {
+            return FaultModel::draw_for_exclusive(profile, rng);
         }
         if profile.lifecycle {
             return FaultModel::draw_for_lifecycle(profile, rng);

@@ -187,9 +187,10 @@ fn create_credentials(cluster: &Cluster) -> (String, String) {
 
 /// No other replica can repair these buckets, so a reader notices every row that it loses.
 fn create_single_replica_buckets(cluster: &Cluster) {
-    for name in ["single", "bulk"] {
+    // Only a multi-value bucket accepts hints while its one replica is down.
+    for (name, kind) in [("single", "multi-value"), ("bulk", "lww")] {
         let line =
-            format!("bucket create {name} --kind lww --keyspace {name} --n 1 --regions east");
+            format!("bucket create {name} --kind {kind} --keyspace {name} --n 1 --regions east");
         quorate(cluster, &line);
     }
     values::put(cluster, "bulk", "page", &bulk_value());

@@ -92,7 +92,7 @@ struct UpdateArgs {
     /// Update even if other regions are unreachable; a concurrent change there can undo the update
     ///
     /// A bucket that was ever dropped, or has a non-default kind, consistency, group-by or
-    /// keyspace, always needs all regions.
+    /// keyspace, always needs all regions, except to set only --local-conditions true.
     #[arg(long)]
     skip_unreachable_regions: bool,
 
@@ -179,6 +179,10 @@ struct PropertyArgs {
     /// Evaluate write conditions per region instead of cluster-wide: true or false
     #[arg(long, alias = "local_conditions")]
     local_conditions: Option<String>,
+
+    /// Let Redis transactions span hash tags, without atomicity: true or false
+    #[arg(long, alias = "non_atomic_multi")]
+    non_atomic_multi: Option<String>,
 }
 
 impl PropertyArgs {
@@ -199,6 +203,7 @@ impl PropertyArgs {
             ("max_siblings", &self.max_siblings),
             ("sloppy", &self.sloppy),
             ("local_conditions", &self.local_conditions),
+            ("non_atomic_multi", &self.non_atomic_multi),
         ];
         let mut changes = PropertyChanges::default();
         for (name, given) in flags {

@@ -28,7 +28,7 @@ from ._errors import (
     ContentionError,
     NoResponseError,
     QuorateError,
-    lacks_primary,
+    lacks_majority,
     problem,
 )
 from ._lock import LEASE_DEFAULT_S, AsyncLock
@@ -329,9 +329,10 @@ class AsyncBucket:
         `ttl` defaults to the bucket's TTL, not the previous value's. Use `ttl_if_new` to preserve
         an existing expiry time.
 
-        If no primary is reachable, `merge` receives only the values stored on fallbacks (usually
-        none), and its result becomes a sibling. The update fails instead if the bucket is `lww`, if
-        `pr` is set, or if `merge` raises an exception for an empty list.
+        Without a majority of the primaries in the home region, the result is stored without a
+        condition, and can become a sibling. If no primary is reachable, `merge` receives only the
+        values stored on fallbacks (usually none). The update fails instead if the bucket is `lww`,
+        with `pr` or `sloppy=False`, or if `merge` raises an exception for an empty list.
         """
         check_options(options, WriteOptions)
         deadline = self._client._sender.deadline(options)
@@ -339,25 +340,27 @@ class AsyncBucket:
         try:
             return await self._update(key, merge, given, deadline)
         except QuorateError as error:
-            if not lacks_primary(error) or options.get("pr") is not None:
+            is_strict = options.get("pr") is not None or options.get("sloppy") is False
+            if not lacks_majority(error) or is_strict:
                 raise
             # A bucket that this write creates is multi-value, and has no `pr`.
             with contextlib.suppress(BucketNotFoundError):
                 properties = await self._manage("GET", params={"timeout": _remaining_s(deadline)})
                 if (properties["kind"], properties["pr"]) != ("multi-value", 0):
                     raise
-            no_primary = error
+            unavailable = error
 
-        def merge_hints(values: list[Any]) -> T:
+        def merge_reachable(values: list[Any]) -> T:
             try:
                 return merge(values)
             except Exception as error:
                 if values:
                     raise
                 # The caller must not mistake an unavailable value for a missing one.
-                raise no_primary from error
+                raise unavailable from error
 
-        return await self._update(key, merge_hints, {**given, "pr": 0}, deadline, has_primary=False)
+        weaker = {**given, "pr": 0}
+        return await self._update(key, merge_reachable, weaker, deadline, has_majority=False)
 
     async def _update(
         self,
@@ -366,7 +369,7 @@ class AsyncBucket:
         options: dict[str, Any],
         deadline: float,
         *,
-        has_primary: bool = True,
+        has_majority: bool = True,
     ) -> T:
         """Retries the read-modify-write until it succeeds without a conflict."""
         waits = options.get("pr") is not None
@@ -386,11 +389,11 @@ class AsyncBucket:
                         await self._put(key, _values.encode(b""), release, waits_for_primary=False)
                 raise
             changes: Any = {**reads, **options, "context": entry.context}
-            # HTTP has no condition for siblings, and fallbacks check none. If another write comes
+            # HTTP has no condition for siblings, and a minority checks none. If another write comes
             # first, it becomes a sibling of the merged value, and the next update merges the two.
-            if has_primary and not entry:
+            if has_majority and not entry:
                 changes["if_absent"] = True
-            elif has_primary and len(entry.siblings) == 1:
+            elif has_majority and len(entry.siblings) == 1:
                 changes["if_match"] = entry.siblings[0].dot
             else:
                 # A put without a condition does not read, and takes no quorums for it.

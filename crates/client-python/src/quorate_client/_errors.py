@@ -130,6 +130,14 @@ def lacks_primary(error: QuorateError | None) -> bool:
     return error.status == 503 and error.document.get("responded") == 0
 
 
+def lacks_majority(error: QuorateError) -> bool:
+    """Whether the request was rejected because too few primaries are reachable."""
+    return lacks_primary(error) or (
+        isinstance(error, ProblemError)
+        and error.document.get("type") == "urn:quorate:problem:unavailable"
+    )
+
+
 def problem(document: Mapping[str, Any], is_write: bool) -> ProblemError:
     """The error for a problem document."""
     if document["status"] == 412:

@@ -112,6 +112,7 @@ class BucketProperties(TypedDict, total=False):
     ttl: Ttl
     sloppy: bool
     local_conditions: bool
+    non_atomic_multi: bool
 
 
 class _Operation(TypedDict):

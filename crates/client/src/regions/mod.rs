@@ -1,9 +1,9 @@
 //! Region failover: chooses the region (data centre) for each request. This module performs no I/O
 //! and reads no clock; the driver reports its observations and sends the probes.
 //!
-//! Another region may lack the latest writes, and has its own write owners for Redis keys. A client
-//! therefore sends all requests to its *local* region until that is down. It then fails over to the
-//! nearest healthy region until the local one recovers. `health` decides whether a region is down.
+//! Another region may lack the latest writes. A client therefore sends all requests to its *local*
+//! region until that is down. It then fails over to the nearest healthy region until the local one
+//! recovers. `health` decides whether a region is down.
 //!
 //! The local region is the configured one, or else the nearest. Before the first request, every RTT
 //! sample can change this choice, because a process stall may have delayed a handshake. Afterwards,

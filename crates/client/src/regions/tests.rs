@@ -67,6 +67,7 @@ fn quorum_unavailable(region: &str, responded: u32) -> Rejection {
             region: region.to_owned(),
             replicas: 3,
             responded,
+            home_of: None,
         }],
     }
 }

@@ -113,11 +113,14 @@ impl Operation {
         }
     }
 
-    /// Whether concurrent writes with this operation must be serialized, so that only one of them
-    /// succeeds or sees its effect. All nodes route such a write to the same replica.
+    /// Whether concurrent writes with this operation must exclude each other, because its outcome
+    /// decides something between them.
     #[must_use]
     pub fn is_exclusive(&self) -> bool {
-        self.is_bounded() || matches!(self, Operation::Redis(_))
+        match self {
+            Operation::Redis(command) => command.is_exclusive(),
+            other => other.is_bounded(),
+        }
     }
 
     /// Whether the effect and the response are independent of the current value, so that a stale

@@ -18,9 +18,8 @@ pub struct KindProperties {
     /// Whether updates are commands with replies. If so, a get may carry read-only commands, and
     /// each write receives a [random number](crate::WriteContext::random).
     pub has_commands: bool,
-    /// Whether all writes, and the reads that precede them, are routed to the first replica in
-    /// their region. Such requests never wait for another region.
-    pub is_exclusive: bool,
+    /// Whether all writes go to a write owner, and not only the exclusive ones.
+    pub serializes_all_writes: bool,
     /// Whether a write may set any expiry time, even one beyond the maximum TTL.
     pub allows_any_expiry: bool,
     /// Whether replicas must confirm that a value has expired before one of them deletes its data.
@@ -40,7 +39,7 @@ impl KindProperties {
             has_items: false,
             is_ordered_by_time: false,
             has_commands: false,
-            is_exclusive: false,
+            serializes_all_writes: false,
             allows_any_expiry: false,
             confirms_expiry: false,
             expects_eviction: false,
@@ -63,7 +62,7 @@ impl KindProperties {
     /// kind while its clock is skewed.
     #[must_use]
     pub fn owner_needs_accurate_clock(self) -> bool {
-        self.is_exclusive && self.is_ordered_by_time
+        self.serializes_all_writes && self.is_ordered_by_time
     }
 
     /// Whether a write with this action runs Redis commands.

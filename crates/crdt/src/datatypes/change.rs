@@ -88,6 +88,7 @@ pub(crate) fn change_items(
     let view = View::decode(&merged)?;
     if let Some(id) = operations.id {
         if was_counted(&view, id) {
+            check_counted_bounds(kind, operations, &view)?;
             return Ok(merged.as_ref().clone());
         }
         let age_ms = id
@@ -155,6 +156,22 @@ pub(crate) fn change_items(
     }
     delta.merge(&Record::from_parts(live, removed));
     Ok(delta)
+}
+
+/// Rejects the retry of a bounded increment if the counter is beyond its bound. The first attempt
+/// may have lost against another owner's write, and must not succeed as well.
+fn check_counted_bounds(
+    kind: Kind,
+    operations: &OperationBatch,
+    view: &View<'_>,
+) -> Result<(), WriteError> {
+    if !operations.operations.iter().any(Operation::is_bounded) {
+        return Ok(());
+    }
+    for increment in ChangePlan::build(kind, operations)?.counts {
+        Increment { by: 0, ..increment }.check(view, true)?;
+    }
+    Ok(())
 }
 
 /// Returns the counter totals and operation id chunks that must be replicated with a removal.

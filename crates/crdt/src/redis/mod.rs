@@ -78,7 +78,7 @@ impl ValueSemantics for Redis {
             has_items: true,
             is_ordered_by_time: true,
             has_commands: true,
-            is_exclusive: true,
+            serializes_all_writes: true,
             // Redis has no maximum TTL, and every value in a backup must be restorable.
             allows_any_expiry: true,
             // Another replica may have extended the TTL, with a delta that carries only the expiry

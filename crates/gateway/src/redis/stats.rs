@@ -78,7 +78,7 @@ impl Outcome {
 pub(crate) fn classify_error(error: &Error) -> Outcome {
     match error {
         Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
-        Error::Unsupported(_) => Outcome::Unsupported,
+        Error::Unsupported(_) | Error::CrossSlot(_) => Outcome::Unsupported,
         Error::NoAuth(_) | Error::WrongPass(_) | Error::NoPermission(_) => Outcome::Denied,
         Error::TooLarge(_) | Error::OverBudget | Error::OutOfMemory(_) => Outcome::OverLimit,
         Error::Loading(_)

@@ -260,6 +260,7 @@ impl PeerStats {
             | ReplicaReply::SameRecord
             | ReplicaReply::Incomplete { .. }
             | ReplicaReply::MissingDependencies(_)
+            | ReplicaReply::Revoked(_)
             | ReplicaReply::Merged { .. } => {
                 self.on_response(now, id, None);
             }

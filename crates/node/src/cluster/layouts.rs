@@ -23,6 +23,7 @@
 //! and the nodes that have already copied its data would miss this write.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -30,6 +31,7 @@ use quorate_protocol::{
     LiveLayoutsSummary, ProposedLayout,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
+use quorate_storage::FeatureLevel;
 
 /// This node's view of the layouts. See the [module](self).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -327,10 +329,20 @@ impl LayoutView {
         all.into_iter().filter(|n| !self.is_dead(*n)).collect()
     }
 
+    /// The versions from the oldest to the newest live layout.
+    pub(crate) fn live_versions(&self) -> RangeInclusive<u64> {
+        self.current().version()..=self.version()
+    }
+
     /// The feature level at which this node may write: that of the oldest live layout. Once the
     /// pre-upgrade layout retires, all nodes have persisted the new level.
     pub(crate) fn usable_feature_level(&self) -> u32 {
         self.known.current.feature_level()
+    }
+
+    /// Whether no node of version 0.3 can be a member any more.
+    pub(crate) fn is_at_level_2(&self) -> bool {
+        self.usable_feature_level() >= FeatureLevel::SECOND.number
     }
 
     pub(crate) fn partitions(&self) -> u16 {

@@ -10,7 +10,7 @@ use quorate_ring::{
 };
 
 use crate::cluster::layouts::LayoutView;
-use crate::cluster::quorum::{ReplicaNode, surviving_minority};
+use crate::cluster::quorum::{QuorumSpec, ReplicaNode, home_region, surviving_minority};
 
 /// The replicas of every partition for one keyspace.
 #[derive(Debug)]
@@ -220,6 +220,26 @@ impl Placement {
         let only = entry.by_layout.is_empty().then_some(&entry.replicas[..]);
         only.into_iter()
             .chain(entry.by_layout.iter().map(Vec::as_slice))
+    }
+
+    /// The versions of the live layouts, in the order of [`Placement::writers`].
+    pub(crate) fn versions(&self) -> impl Iterator<Item = u64> {
+        self.nodes.layouts.live_layouts().map(Layout::version)
+    }
+
+    /// Whether a region is the partition's home in any live layout.
+    pub(crate) fn is_home(&self, partition: Partition, region: u16) -> bool {
+        self.writers(partition)
+            .any(|replicas| home_region(replicas) == Some(region))
+    }
+
+    /// The majorities that an exclusive write needs, one per live layout. They are in this node's
+    /// region if `is_local` is true, and otherwise in the home region.
+    pub(crate) fn exclusive_majority(&self, partition: Partition, is_local: bool) -> QuorumSpec {
+        let local_region = is_local.then_some(self.region);
+        self.writers(partition)
+            .map(|replicas| QuorumSpec::exclusive_majority(replicas, local_region))
+            .fold(QuorumSpec::default(), QuorumSpec::and)
     }
 
     /// The replicas in any live layout that were declared dead.
@@ -506,7 +526,7 @@ mod tests {
             options: &options,
             session: None,
             origin: None,
-            homes: &[],
+            permissions: None,
         };
         let state = |needed: &crate::cluster::quorum::QuorumSpec, responded: &[u64]| {
             needed.quorum_state(|n| responded.contains(&n.0), |_| false)

@@ -89,6 +89,17 @@ pub(crate) fn surviving_minority<'a>(
     (survivors <= replicas.count() / 2).then_some(survivors)
 }
 
+/// Returns the region that decides the exclusive writes to these replicas: the first one in the
+/// preference list whose replicas were not all declared dead.
+pub(crate) fn home_region(replicas: &[ReplicaNode]) -> Option<u16> {
+    let mut regions = replicas.iter().map(|replica| replica.region);
+    regions.find(|region| {
+        replicas
+            .iter()
+            .any(|it| it.region == *region && !it.is_dead)
+    })
+}
+
 impl QuorumGroup {
     fn new<'a>(
         replicas: impl Iterator<Item = &'a ReplicaNode> + Clone,
@@ -170,6 +181,27 @@ impl QuorumSpec {
             }
         };
         Ok(QuorumSpec { groups })
+    }
+
+    /// The majority that decides an exclusive write to these replicas: in `local_region` if given,
+    /// and otherwise in their home region. It requires nothing if that region has no replicas.
+    pub(crate) fn exclusive_majority(replicas: &[ReplicaNode], local_region: Option<u16>) -> Self {
+        let region = local_region.or_else(|| home_region(replicas));
+        let members = replicas.iter().filter(|it| Some(it.region) == region);
+        let groups = match members.clone().count() {
+            0 => Vec::new(),
+            count => vec![QuorumGroup::new(members, count / 2 + 1, true)],
+        };
+        QuorumSpec { groups }
+    }
+
+    /// Requires the same number of responses, but only from the nodes that satisfy `is_counted`.
+    #[must_use]
+    pub(crate) fn restricted_to(mut self, is_counted: impl Fn(NodeId) -> bool) -> QuorumSpec {
+        for group in &mut self.groups {
+            group.members.retain(|node| is_counted(*node));
+        }
+        self
     }
 
     /// Combines two quorum requirements into one that requires both.

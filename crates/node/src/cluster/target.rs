@@ -1,12 +1,15 @@
 //! The target of a request: its key, and the resolved vnode and bucket policy.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::{BucketId, VnodeId};
+use quorate_protocol::{BucketId, PermissionToken, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::cluster::buckets::BucketPolicy;
+use crate::cluster::quorum::{QuorumSpec, home_region};
+use crate::small_map::SmallMap;
 
 /// One key of one bucket, with its placement.
 #[derive(Clone, Debug)]
@@ -19,13 +22,25 @@ pub(crate) struct KeyTarget {
     /// The node that received the client's request. Set only if the request's local quorums refer
     /// to that node's region instead of this node's region.
     pub(crate) origin: Option<RemoteOrigin>,
-    /// The remote home regions (regions that host the key's write owner) in which the request needs
-    /// a majority. Set only for non-consensus requests with one write owner for all regions. See
-    /// [`NodeContext::other_home_regions`](crate::context::NodeContext::other_home_regions).
-    pub(crate) homes: Option<Vec<u16>>,
+    /// The permissions with which this node coordinates an exclusive write. `None` for all other
+    /// requests.
+    pub(crate) permissions: Option<Arc<PermissionSet>>,
 }
 
-/// The node that received a client's request, in a region without replicas of the key.
+/// The replicas whose permission a write owner had when a write began (rule R19).
+#[derive(Debug)]
+pub(crate) struct PermissionSet {
+    /// Whether the write needs a majority in this node's region, instead of the home region.
+    pub(crate) is_local: bool,
+    /// The versions of the layouts that were live when the write began.
+    pub(crate) layouts: RangeInclusive<u64>,
+    /// The majorities of those layouts, among the replicas that have given their permission.
+    pub(crate) majority: QuorumSpec,
+    /// The token of each permission. The owner's own has none, nor has any at feature level 1.
+    pub(crate) tokens: SmallMap<NodeId, Option<PermissionToken>>,
+}
+
+/// The node that received a client's request, in another region than its coordinator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemoteOrigin {
     pub(crate) node: NodeId,
@@ -35,21 +50,15 @@ pub(crate) struct RemoteOrigin {
 }
 
 impl KeyTarget {
-    /// The remote home regions (which host the key's write owner) in which the request needs a
-    /// majority.
-    pub(crate) fn homes(&self) -> &[u16] {
-        self.homes.as_deref().unwrap_or_default()
+    /// The token that requests to this replica must carry.
+    pub(crate) fn token_for(&self, node: NodeId) -> Option<PermissionToken> {
+        *self.permissions.as_ref()?.tokens.get(&node)?
     }
 
-    /// Whether this node is the write owner although the keyspace's home region, which normally
-    /// hosts the owner, is up. The latest exclusive write may then exist only in the home region.
-    pub(crate) fn is_owner_outside_home_region(&self) -> bool {
-        let readers = self
-            .policy
-            .placement
-            .readers_with_dead(self.vnode.partition);
-        let home = readers.first().map(|first| first.region);
-        home.is_some_and(|home| self.homes().contains(&home))
+    /// The region that decides exclusive writes, in the layout that serves reads.
+    pub(crate) fn home_region(&self) -> Option<u16> {
+        let placement = &self.policy.placement;
+        home_region(placement.readers_with_dead(self.vnode.partition))
     }
 
     pub(crate) fn key_bytes(&self) -> Bytes {

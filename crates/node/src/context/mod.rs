@@ -294,16 +294,19 @@ impl NodeContext {
     // ---- Inputs and outputs ----
 
     /// Starts processing an input. Takes over `out` as the buffer to which outputs are appended.
-    pub(crate) fn begin_input(&mut self, now: Time, out: &mut Vec<Output>) {
+    /// Returns whether this node has been stalled since the previous input.
+    pub(crate) fn begin_input(&mut self, now: Time, out: &mut Vec<Output>) -> bool {
         std::mem::swap(&mut self.out, out);
         let gap = now.since(self.now);
-        if self.started_at.is_some() && gap > STALL_MIN {
+        let was_stalled = self.started_at.is_some() && gap > STALL_MIN;
+        if was_stalled {
             self.freshness.record_stall(now);
         }
         self.health.slowness.record_input_gap(gap);
         self.now = now;
         self.started_at.get_or_insert(now);
         self.layout_learned_at.get_or_insert(now);
+        was_stalled
     }
 
     /// Finishes processing the input, and moves the output buffer back into `out`.
@@ -382,7 +385,7 @@ impl NodeContext {
             vnode: policy.placement.vnode(partition),
             policy,
             origin: None,
-            homes: None,
+            permissions: None,
         }
     }
 

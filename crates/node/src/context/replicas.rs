@@ -14,6 +14,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{KeyspaceId, NodeId};
 
+use crate::cluster::buckets::BucketPolicy;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::permissions::Permission;
@@ -103,25 +104,27 @@ impl NodeContext {
                 .any(|node| self.is_in_contact(node));
         !is_first
             || is_cut_off
-            || target.is_owner_outside_home_region()
+            || self.shares_writes_with_other_owner(target)
             || self.may_be_behind(target.vnode)
     }
 
-    /// Returns the indexes of a key's home regions in the live layouts, excluding this node's
-    /// region and any region in which most replicas are down or degraded.
-    ///
-    /// An owner's quorums include a majority in each of these regions, so that while a home region
-    /// moves, the owners in both regions read each other's writes.
-    pub(crate) fn other_home_regions(&self, target: &KeyTarget) -> Vec<u16> {
+    /// Whether a write must see writes that an owner in another region has coordinated. The home
+    /// region decides the exclusive Redis commands of all regions, while each region coordinates
+    /// its other commands. These owners see each other's writes only in the caller's quorum.
+    fn shares_writes_with_other_owner(&self, target: &KeyTarget) -> bool {
         let placement = &target.policy.placement;
-        let homes = placement
-            .writers(target.vnode.partition)
-            .filter_map(|replicas| {
-                let home = replicas.first()?.region;
-                (home != placement.region() && self.has_working_majority(home, replicas))
-                    .then_some(home)
-            });
-        homes.collect()
+        let caller = target.origin.map_or(self.config.me, |origin| origin.node);
+        let region = placement.region_of(caller);
+        let mut replicas = placement.readers(target.vnode.partition).iter();
+        !self.has_local_conditions(&target.policy)
+            && target.home_region() != Some(region)
+            && replicas.any(|replica| replica.region == region)
+    }
+
+    /// Whether each region decides the exclusive writes of this bucket for itself.
+    pub(crate) fn has_local_conditions(&self, policy: &BucketPolicy) -> bool {
+        let is_local_in_0_3 = policy.values.serializes_all_writes && !policy.is_linearizable();
+        policy.local_conditions || (is_local_in_0_3 && !self.layouts.is_at_level_2())
     }
 
     /// Returns the least recently compared pair of replicas, for `quorate status`.
@@ -354,15 +357,10 @@ impl NodeContext {
         let policy = self.buckets.resolve(&target.bucket).1;
         let same_keyspace = policy.placement.keyspace_id() == target.vnode.keyspace;
         let same_kind = policy.kind == target.policy.kind;
-        let mut updated = (same_keyspace && same_kind).then(|| KeyTarget {
+        (same_keyspace && same_kind).then(|| KeyTarget {
             policy,
             ..target.clone()
-        })?;
-        updated.homes = target
-            .homes
-            .as_ref()
-            .map(|_| self.other_home_regions(&updated));
-        Some(updated)
+        })
     }
 
     /// Rejects a request that is not meant for this node according to its layouts. The rejection
@@ -379,7 +377,10 @@ impl NodeContext {
         let local_version = self.layouts.version();
         match request {
             ReplicaRequest::Status | ReplicaRequest::Layout(_) | ReplicaRequest::Buckets(_) => true,
-            ReplicaRequest::Ownership(_) | ReplicaRequest::Stopping => true,
+            ReplicaRequest::Ownership(_)
+            | ReplicaRequest::Permission(_)
+            | ReplicaRequest::Recall(_)
+            | ReplicaRequest::Stopping => true,
             ReplicaRequest::Maintenance(maintenance) => match **maintenance {
                 MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Handshake(_) => true,
                 _ => requested_version == local_version,

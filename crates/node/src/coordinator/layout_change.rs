@@ -43,6 +43,11 @@ impl Coordinator {
         let Some(write) = self.write_state_mut(id) else {
             return;
         };
+        // The new replicas do not copy an exclusive write from a node that was declared dead.
+        if write.target.permissions.is_some() && cx.layouts.is_dead(cx.config.me) {
+            let response = write.quorum_failure(QuorumFailure::Unreachable);
+            return self.finish(cx, id, response);
+        }
         let Some(target) = cx.updated_target(&write.target) else {
             return;
         };

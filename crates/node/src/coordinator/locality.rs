@@ -5,10 +5,10 @@
 //! however slow the replicas there are ([`Locality`]). If the region has no replicas of the key,
 //! the coordinator still counts the quorum for that region ([`remote_origin`]).
 //!
-//! A conditional write goes to the owner of its key, and uses the quorum of the owner's region.
+//! An exclusive write goes to the owner of its key in the home region, and uses the quorum there.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{KeyWrite, Quorum, Request};
+use quorate_protocol::{KeyWrite, Quorum, Rejection, Request};
 use quorate_ring::NodeId;
 
 use crate::cluster::quorum::ReplicaNode;
@@ -26,6 +26,8 @@ pub(crate) enum Locality {
     PreferLocal,
     /// The request leaves the region only if the region has no replicas of the key.
     LocalOnly,
+    /// The request goes to the key's home region.
+    Home,
 }
 
 impl Locality {
@@ -88,12 +90,23 @@ impl Locality {
             (cx.is_up(replica.node) && !cx.is_stopping(replica.node))
                 || cx.may_connect_soon(replica.node)
         };
-        let is_confined_to_region = match self {
-            Locality::Any => false,
-            Locality::PreferLocal => replicas.clone().filter(is_local).any(is_connected),
-            Locality::LocalOnly => replicas.clone().any(|replica| is_local(&replica)),
+        let mut local_replicas = replicas.clone().filter(is_local);
+        let region = match self {
+            Locality::Any => None,
+            Locality::PreferLocal => local_replicas.any(is_connected).then(|| placement.region()),
+            Locality::LocalOnly => local_replicas.next().map(|replica| replica.region),
+            Locality::Home => target.home_region(),
         };
-        replicas.filter(move |replica| !is_confined_to_region || is_local(replica))
+        replicas.filter(move |replica| region.is_none_or(|region| replica.region == region))
+    }
+
+    /// Builds the rejection for a request whose candidate coordinators are all unreachable.
+    pub(crate) fn no_replica_reachable(self, cx: &NodeContext, target: &KeyTarget) -> Rejection {
+        let rejection = cx.no_replica_reachable(self.nodes(cx, target));
+        match self {
+            Locality::Home => name_remote_home(rejection, target, cx.config.me),
+            _ => rejection,
+        }
     }
 
     /// The node ids of [`Locality::replicas`].
@@ -119,4 +132,22 @@ pub(crate) fn remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
         node,
         needs_owner_quorum: false,
     })
+}
+
+/// Marks the regions in the rejection of an exclusive Redis command as its database's home, unless
+/// `caller` is there. With `local_conditions`, the command would not have needed them.
+pub(crate) fn name_remote_home(
+    mut rejection: Rejection,
+    target: &KeyTarget,
+    caller: NodeId,
+) -> Rejection {
+    if let Rejection::Unavailable { regions, .. } = &mut rejection
+        && target.policy.values.has_commands
+        && target.home_region() != Some(target.policy.placement.region_of(caller))
+    {
+        for region in regions {
+            region.home_of = Some(target.bucket.to_string());
+        }
+    }
+    rejection
 }

@@ -48,6 +48,7 @@ pub(crate) mod write;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -74,6 +75,7 @@ use crate::coordinator::read::read_repair::ReadRepairQueue;
 use crate::coordinator::read::state::ReadState;
 use crate::coordinator::reservations::Reservations;
 use crate::coordinator::waiting::WaitingRequest;
+use crate::coordinator::write::exclusive::OriginalRequest;
 use crate::coordinator::write::pre_read::PreReadState;
 use crate::coordinator::write::state::WriteState;
 use crate::small_map::SmallMap;
@@ -302,6 +304,8 @@ pub(crate) struct RequestContext {
     /// The write ownership under which the request runs, if it is an exclusive write or the
     /// pre-read of one.
     pub(crate) ownership: Option<OwnershipId>,
+    /// The request of an exclusive write, until the local replica has applied it.
+    pub(crate) original: Option<Arc<OriginalRequest>>,
     /// How long the request has waited for this node's disk. `None` if it needed no prefetch.
     pub(crate) disk_wait: Option<Duration>,
     /// The request's id in the wait queues. `None` until it first waits.

@@ -201,6 +201,8 @@ pub fn reply_label(reply: &ReplicaReply) -> &'static str {
         ReplicaReply::NotForwarded(_) => "not forwarded",
         ReplicaReply::MissingDependencies(_) => "missing dependencies",
         ReplicaReply::Done => "done",
+        ReplicaReply::Granted(_) => "granted",
+        ReplicaReply::Revoked(_) => "permission revoked",
         ReplicaReply::Vote(_) => "vote",
     }
 }

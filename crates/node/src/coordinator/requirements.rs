@@ -8,7 +8,7 @@ use quorate_ring::{NodeId, Partition};
 
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
-use crate::cluster::target::{KeyTarget, RemoteOrigin};
+use crate::cluster::target::{KeyTarget, PermissionSet, RemoteOrigin};
 use crate::config::BucketDefaults;
 use crate::replica::session::Session;
 
@@ -75,8 +75,8 @@ pub(crate) struct QuorumRequirements<'a> {
     pub(crate) session: Option<&'a Arc<Session>>,
     /// The node to whose region local quorums refer, if remote. See [`KeyTarget::origin`].
     pub(crate) origin: Option<RemoteOrigin>,
-    /// The remote home regions in which a majority is required. See [`KeyTarget::homes`].
-    pub(crate) homes: &'a [u16],
+    /// The permissions of an exclusive write, a majority of which must accept it.
+    pub(crate) permissions: Option<&'a PermissionSet>,
 }
 
 impl<'a> QuorumRequirements<'a> {
@@ -93,7 +93,7 @@ impl<'a> QuorumRequirements<'a> {
             options,
             session,
             origin: target.origin,
-            homes: target.homes(),
+            permissions: target.permissions.as_deref(),
         }
     }
 
@@ -123,24 +123,45 @@ impl<'a> QuorumRequirements<'a> {
         })
     }
 
-    /// Returns the home region of these replicas (the region that hosts their write owner), if the
-    /// request needs a majority there.
-    fn required_home_region(&self, replicas: &[ReplicaNode]) -> Option<u16> {
-        let home = replicas.first()?.region;
-        self.homes.contains(&home).then_some(home)
+    /// The majority of these primaries that an exclusive write needs. Empty for other requests.
+    fn majority(&self, replicas: &[ReplicaNode]) -> QuorumSpec {
+        let Some(permissions) = self.permissions else {
+            return QuorumSpec::default();
+        };
+        let local_region = permissions.is_local.then_some(self.placement.region());
+        QuorumSpec::exclusive_majority(replicas, local_region)
     }
 
-    /// Extends a quorum by a majority in the write owner's home region, if the request needs one.
-    fn with_home_region_majority(
-        &self,
-        needed: QuorumSpec,
-        replicas: &[ReplicaNode],
-    ) -> QuorumSpec {
-        let Some(home) = self.required_home_region(replicas) else {
-            return needed;
+    /// Like [`QuorumRequirements::majority`], but only replicas count whose permission this node
+    /// has (rule R19).
+    fn permitted_majority(&self, replicas: &[ReplicaNode]) -> QuorumSpec {
+        self.majority(replicas).restricted_to(|node| {
+            self.permissions
+                .is_some_and(|permissions| permissions.tokens.contains_key(&node))
+        })
+    }
+
+    /// The majorities of an exclusive write. It needs those of the layouts in which it began, even
+    /// after they have retired, because another owner may know no later one.
+    ///
+    /// It has no permissions from the replicas of a later layout. It needs none while the previous
+    /// layout is live, because they copy the write from this node before they serve reads.
+    fn write_majority(&self) -> QuorumSpec {
+        let Some(permissions) = self.permissions else {
+            return QuorumSpec::default();
         };
-        let majority = QuorumSpec::new("home", Quorum::Local, replicas, home, false);
-        needed.and(majority.expect("a majority is possible"))
+        let mut all = permissions.majority.clone();
+        let layouts = self.placement.writers(self.partition);
+        for (index, (replicas, version)) in layouts.zip(self.placement.versions()).enumerate() {
+            if permissions.layouts.contains(&version) {
+                continue;
+            }
+            all = all.and(match index {
+                0 => self.permitted_majority(replicas),
+                _ => self.majority(replicas),
+            });
+        }
+        all
     }
 
     /// Resolves a read's quorum option against the replicas that serve reads.
@@ -194,18 +215,25 @@ impl<'a> QuorumRequirements<'a> {
             };
             needed.describe(name, self.quorum(replicas, requested, default), replicas)
         });
-        let needs_home =
-            self.required_home_region(replicas).is_some() || (writes && !self.homes.is_empty());
-        let home = needs_home.then(|| "a majority in the remote home region".to_owned());
-        quorums.chain(home).collect()
+        let majority = self.permissions.map(|permissions| {
+            let region = if permissions.is_local {
+                "local"
+            } else {
+                "home"
+            };
+            format!("a majority of the primaries in the {region} region")
+        });
+        quorums.chain(majority).collect()
     }
 
     /// The quorums and options of a read.
     pub(crate) fn read(&self) -> Result<ReadRequirements, Rejection> {
         let r = self.read_quorum("r", self.options.r, self.defaults.r, false)?;
+        let pr = self.read_quorum("pr", self.options.pr, self.defaults.pr, true)?;
+        let readers = self.placement.readers_with_dead(self.partition);
         Ok(ReadRequirements {
-            r: self.with_home_region_majority(r, self.placement.readers_with_dead(self.partition)),
-            pr: self.read_quorum("pr", self.options.pr, self.defaults.pr, true)?,
+            r,
+            pr: pr.and(self.permitted_majority(readers)),
             sloppy: self.sloppy(),
             options: *self.options,
             session: self.session.cloned(),
@@ -252,13 +280,11 @@ impl<'a> QuorumRequirements<'a> {
     /// The quorums and options of a write.
     pub(crate) fn write(&self) -> Result<WriteRequirements, Rejection> {
         let w = self.write_quorum("w", self.options.w, self.defaults.w, false)?;
-        let layouts = self.placement.writers(self.partition);
-        let w = layouts.fold(w, |w, replicas| self.with_home_region_majority(w, replicas));
         let pw = self.write_quorum("pw", self.options.pw, self.defaults.pw, true)?;
         let dw = self.write_quorum("dw", self.options.dw, self.defaults.dw, true)?;
         Ok(WriteRequirements {
             w,
-            pw,
+            pw: pw.and(self.write_majority()),
             sloppy: self.sloppy(),
             durable: dw.needed() > 0,
             dw,

@@ -70,7 +70,7 @@ fn group_key(target: &KeyTarget) -> GroupKey {
 /// The reservation timeout. If the owner serves all regions, the read quorum and the client may
 /// each add a cross-region round trip.
 fn reservation_timeout(cx: &NodeContext, target: &KeyTarget) -> Duration {
-    if target.policy.local_conditions {
+    if cx.has_local_conditions(&target.policy) {
         return RESERVATION_MAX;
     }
     let remote_links = cx
@@ -100,7 +100,7 @@ impl Coordinator {
         let group = group_key(target);
         if let Some(held) = self.reservations.get(&group) {
             let has_time = deadline > held.timer.0.after(RESERVATION_MAX);
-            let waiting_max = if target.policy.values.is_exclusive {
+            let waiting_max = if target.policy.values.serializes_all_writes {
                 WAITING_MAX
             } else {
                 WAITING_BEFORE_ADMISSION_MAX
@@ -126,7 +126,7 @@ impl Coordinator {
             // A draining node would reject the write that ends the reservation.
             && !self.is_draining()
             && self.reservations.len() < RESERVATIONS_MAX
-            && !self.ownerships.is_awaited(required_ownership(target))
+            && !self.ownerships.is_awaited(required_ownership(cx, target))
         {
             let timer = (cx.now.after(reservation_timeout(cx, target)), cx.fresh_id());
             self.timers.insert((timer.0, timer.1, Timer::Reservation));

@@ -42,6 +42,7 @@ impl Coordinator {
             principals: header.principals.clone(),
             uses_response_memory: header.uses_response_memory,
             ownership: None,
+            original: None,
             disk_wait: None,
             waiting_id: None,
         })

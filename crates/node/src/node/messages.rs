@@ -11,13 +11,14 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Header, MergeRequest, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
-    Route,
+    Header, MergeRequest, Message, OwnershipClaim, PermissionToken, Rejection, ReplicaReply,
+    ReplicaRequest, RequestId, Response, Route,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::context::{LocalMessage, ReplyTo, Waiter};
+use crate::coordinator::ownership::Demand;
 use crate::coordinator::validation;
 use crate::node::Node;
 use crate::node::prefetch::DispatchKind;
@@ -90,6 +91,10 @@ impl Node {
             return self.schema.park(&mut self.cx, from, id, header, request);
         }
         let owns_request_target = self.cx.owns_request_target(&request);
+        if !owns_request_target && self.may_confirm_as_former_replica(&header, &request) {
+            let merged = ReplicaReply::Merged { synced: true };
+            return self.cx.send(from, Message::Reply(id, merged));
+        }
         let is_current = header.layout_version == self.cx.layouts.version();
         if !self.cx.accepts_layout_version(&header, &request)
             || (!owns_request_target && !is_current)
@@ -191,6 +196,15 @@ impl Node {
         if matches!(request, ReplicaRequest::Merge(_) | ReplicaRequest::Read(_)) && is_awaited() {
             self.cx.scheduler.note_request(self.cx.now);
         }
+        // Check the permission only now. It may have been revoked while the request was parked.
+        if let Some(token) = header.permission
+            && !self.is_permitted(&request, token)
+        {
+            if let ReplicaRequest::Merge(merge) = &request {
+                self.cx.record_rejected_merge(merge);
+            }
+            return self.cx.reply(waiter, ReplicaReply::Revoked(token));
+        }
         match request {
             ReplicaRequest::Read(read) if read.hinted => {
                 let hint_targets = self.cx.replica.hints.targets(read.vnode);
@@ -228,15 +242,17 @@ impl Node {
             ReplicaRequest::Maintenance(message) => self.on_maintenance_request(waiter, *message),
             ReplicaRequest::Layout(message) => self.on_layout_request(waiter, *message),
             ReplicaRequest::Ownership(ownership) => {
-                if let Waiter::Peer(from, id) = waiter {
-                    self.coordinator.ownerships.on_permission_request(
-                        &mut self.cx,
-                        from,
-                        id,
+                if let Waiter::Peer(claimant, _) = waiter {
+                    let claim = OwnershipClaim {
                         ownership,
-                    );
+                        ticket: 0,
+                        claimant,
+                    };
+                    self.on_demand(waiter, Demand::UnfencedPermission, claim);
                 }
             }
+            ReplicaRequest::Permission(claim) => self.on_demand(waiter, Demand::Permission, claim),
+            ReplicaRequest::Recall(claim) => self.on_demand(waiter, Demand::Recall, claim),
             ReplicaRequest::Consensus(message) => self.cx.on_consensus(waiter, &message),
             ReplicaRequest::Stopping => {
                 if let Waiter::Peer(from, id) = waiter {
@@ -249,6 +265,35 @@ impl Node {
                 self.cx.reply(waiter, status);
             }
             ReplicaRequest::Merge(merge) => self.on_merge(waiter, &merge),
+        }
+    }
+
+    /// Whether the sender of a write or pre-read still has this node's permission (rule R19).
+    fn is_permitted(&self, request: &ReplicaRequest, token: PermissionToken) -> bool {
+        let vnode = match request {
+            ReplicaRequest::Merge(merge) => merge.vnode,
+            ReplicaRequest::Read(read) => read.vnode,
+            _ => return true,
+        };
+        self.coordinator.ownerships.is_valid(vnode, token)
+    }
+
+    /// Whether this is an exclusive write that needs this node only for a layout that has retired.
+    /// The sender's later layout stores the write. This node confirms that no other owner has had
+    /// its permission, so that the write does not fail during a planned change.
+    fn may_confirm_as_former_replica(&self, header: &Header, request: &ReplicaRequest) -> bool {
+        matches!(request, ReplicaRequest::Merge(_))
+            && header.layout_version == self.cx.layouts.current().version()
+            && header
+                .permission
+                .is_some_and(|token| self.is_permitted(request, token))
+    }
+
+    fn on_demand(&mut self, waiter: Waiter, demand: Demand, claim: OwnershipClaim) {
+        if let Waiter::Peer(from, id) = waiter {
+            self.coordinator
+                .ownerships
+                .on_demand(&self.cx, from, id, demand, claim);
         }
     }
 
@@ -373,9 +418,16 @@ impl Node {
         if proposers.awaits(id) || matches!(reply, ReplicaReply::Vote(_)) {
             return proposers.on_reply(&mut self.cx, from, id, reply);
         }
-        if let ReplicaReply::Done = reply {
-            self.coordinator.ownerships.on_reply(from, id);
-            self.coordinator.shutdown.on_reply(from, id);
+        match reply {
+            ReplicaReply::Done => {
+                self.coordinator.ownerships.on_reply(from, id, None);
+                self.coordinator.shutdown.on_reply(from, id);
+            }
+            ReplicaReply::Granted(token) => {
+                self.coordinator.ownerships.on_reply(from, id, Some(token));
+            }
+            ReplicaReply::Revoked(token) => self.coordinator.ownerships.on_revoked(from, token),
+            _ => {}
         }
         if let ReplicaReply::Layout(reply) = reply {
             return self.on_layout_reply(from, id, *reply);

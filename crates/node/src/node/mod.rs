@@ -210,7 +210,9 @@ impl Node {
 
     /// Handles one input and appends the resulting outputs. `now` must never decrease.
     pub fn handle(&mut self, now: Time, input: Input, out: &mut Vec<Output>) {
-        self.cx.begin_input(now, out);
+        if self.cx.begin_input(now, out) {
+            self.coordinator.ownerships.on_stall(&self.cx);
+        }
         self.dispatch(input);
         self.cx.end_input(out);
         self.coordinator.debug_assert_totals();

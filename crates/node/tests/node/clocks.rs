@@ -277,10 +277,10 @@ fn an_outvoted_region_stays_outvoted_while_it_is_cut_off() {
         (5..regions.len()).for_each(|at| c.disconnect(at));
         cut_off(&mut c, 3..5);
         c.run_for(2 * SECOND);
-        rejected(&mut c, 3, run(KEY, "INCR"), "ahead of the peer clocks");
-        assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
+        rejected(&mut c, 3, run(KEY, "SADD a"), "ahead of the peer clocks");
+        assert_eq!(c.redis(0, KEY, "SADD a"), Reply::Int(1));
         set_ahead(&mut c, 3..5, 0);
-        assert_eq!(c.redis(3, KEY, "INCR"), Reply::Int(1));
+        assert_eq!(c.redis(3, KEY, "SADD a"), Reply::Int(1));
     }
 }
 
@@ -299,7 +299,7 @@ fn an_outvoted_region_stays_outvoted_after_a_restart() {
         restart_us(&mut c, HOUR_MS);
         assert_eq!(rejecting(&c), [3, 4]);
     }
-    rejected(&mut c, 3, run(KEY, "INCR"), "before restart");
+    rejected(&mut c, 3, run(KEY, "SET v"), "before restart");
 
     // One node of the majority is enough to confirm the corrected clocks.
     set_ahead(&mut c, 3..5, 0);
@@ -436,7 +436,7 @@ fn a_fallback_stores_a_hint_after_a_corrected_jump() {
     let (mut c, primaries, fallbacks) = with_roles(Cluster::for_redis(&["here"; 4]));
     during_a_jump(&mut c, |c| _ = c.redis(0, KEY, "INCR"));
     primaries[1..].iter().for_each(|at| c.disconnect(*at));
-    assert_eq!(c.redis(primaries[0], KEY, "INCR"), Reply::Int(2));
+    assert_eq!(c.redis(primaries[0], KEY, "APPEND 0"), Reply::Int(2));
     assert_eq!(c.hints(fallbacks[0]), 1);
 }
 

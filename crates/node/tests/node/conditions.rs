@@ -169,7 +169,7 @@ fn a_conditional_write_without_a_write_quorum_is_not_started() {
     }
     let rejected = c.submit(0, if_absent(put("k", "v")).with(w(1).r(1).dw(2)));
     assert!(c.response(rejected).nothing_happened());
-    let rejected = c.rejected_immediately(0, if_absent(put("k", "v")).with(r(4)));
+    let rejected = c.rejected_immediately(0, if_present(put("k", "v")).with(r(4)));
     assert_matches!(rejected, Rejection::InvalidArgument(_));
     assert!(c.wire.is_empty());
 }
@@ -324,9 +324,9 @@ fn if_unchanged_compares_a_crdt_with_what_the_client_has_read() {
     }
 }
 
-/// The first response to the increment was lost. Its condition was true then.
+/// The first attempt may have lost against a write of another owner.
 #[test]
-fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
+fn a_retry_of_a_counted_increment_checks_its_condition_again() {
     let mut c = Cluster::of_kind(3, BucketKind::Counter);
     c.change(0, increment(1));
     let read = c.call(1, get(KEY)).crdt();
@@ -335,9 +335,8 @@ fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
             .with_context(&read.context)
             .on_condition(Condition::Unchanged)
     };
-    for (at, again) in [(0, false), (1, true), (2, true)] {
-        c.change(at, add(again));
-    }
+    c.change(0, add(false));
+    assert_matches!(c.rejected(1, add(true)), Rejection::ConditionFailed(_));
     assert_eq!(c.value(0), Some(Value::Counter(3)));
 }
 

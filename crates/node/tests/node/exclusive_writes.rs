@@ -50,41 +50,17 @@ fn with_local_conditions_one_write_succeeds_in_each_region() {
     assert!(is_of(&values[0], &["0", "2", "4"]) != is_of(&values[1], &["0", "2", "4"]));
 }
 
-/// All replicas of the region are down. Its other nodes use a replica elsewhere, and do not
-/// coordinate as fallbacks, because each of them could then accept one of the writes.
+/// All replicas of the region are down. Another region would not exclude their late writes.
 #[test]
-fn without_replicas_in_the_region_local_conditions_hold_everywhere() {
+fn local_conditions_are_not_decided_in_another_region() {
     let mut c = Cluster::in_regions(&["eu", "eu", "eu", "eu", "eu", "us", "us", "us"]);
     set_local_conditions(&mut c);
     let replicas = c.replicas("k");
     let (down, asked): (Vec<usize>, Vec<usize>) = (0..5).partition(|at| replicas.contains(at));
     down.iter().for_each(|at| c.disconnect(*at));
     assert_eq!(asked.len(), 2);
-    let one = w(1).r(1);
-    let create = |at: usize| put("k", &format!("of {at}")).on_condition(Condition::Absent);
-    let won = asked
-        .iter()
-        .filter(|at| c.call(**at, create(**at).with(one)).is_written());
-    assert_eq!(won.count(), 1);
-}
-
-/// Neither side can ask the other one. Both writes are acknowledged, and neither is lost.
-#[test]
-fn nodes_that_cannot_reach_each_other_may_both_accept() {
-    let mut c = Cluster::of(3);
-    let first = c.replicas("k")[0];
-    let others = [(first + 1) % 3, (first + 2) % 3];
-    for other in others {
-        c.unlink(first, other);
-    }
-    let one = w(1).r(1);
-    for at in [first, others[0]] {
-        c.store(at, put("k", "v").on_condition(Condition::Absent).with(one));
-    }
-    for other in others {
-        c.link(first, other);
-    }
-    assert_eq!(c.read_all("k").len(), 2);
+    let create = put("k", "v").on_condition(Condition::Absent);
+    assert_unavailable(&c.rejected(asked[0], create.with(w(1).r(1))), 1, 0);
 }
 
 /// An overloaded coordinator rejects some writes and accepts others. Another node must not accept

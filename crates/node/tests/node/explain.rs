@@ -149,7 +149,8 @@ fn deletes_and_conditions_explain_their_read_and_write() {
     let failed = put("k", "w").on_condition(Condition::Absent).explained();
     let (response, explanation) = c.call(0, failed).explained();
     assert_matches!(response.rejection(), Rejection::ConditionFailed(_));
-    assert_eq!(explanation.needed, ["r=2 of 3", "w=2 of 3"]);
+    let majority = "a majority of the primaries in the home region";
+    assert_eq!(explanation.needed, ["r=2 of 3", "w=2 of 3", majority]);
     assert_eq!(steps(&explanation, 0), ["record requested", "record"]);
 
     let (response, explanation) = c.call(0, delete("k").with(w(3)).explained()).explained();

@@ -1,6 +1,5 @@
 //! Final syncs: replicas that leave in a layout change give the others what only they have.
 
-use quorate_protocol::{Message, ReplicaReply, ReplicaRequest};
 use quorate_report::WarningCode;
 
 use crate::harness::*;
@@ -17,12 +16,7 @@ fn leave_uninformed(c: &mut Cluster) -> (usize, Vec<usize>) {
 }
 
 fn is_layout_update_for(node: usize, e: &Envelope) -> bool {
-    let is_layout = matches!(
-        e.message,
-        Message::Replica(_, _, ReplicaRequest::Layout(_))
-            | Message::Reply(_, ReplicaReply::Layout(_))
-    );
-    e.to == node && is_layout
+    e.to == node && e.is_about_layouts()
 }
 
 /// A write reaches only a replica that is about to leave, after the others have copied its data.

@@ -54,11 +54,6 @@ fn create_linearizable(c: &mut Cluster, n: u8, regions: &[&str]) {
     c.quietly(|c| c.run_for(2 * SECOND));
 }
 
-fn is_layout_message(e: &Envelope) -> bool {
-    e.as_layout_request().is_some()
-        || matches!(e.message, Message::Reply(_, ReplicaReply::Layout(_)))
-}
-
 /// In layout 1, each key has only its replica in `eu`, which would be its own majority.
 #[test]
 fn a_wiped_founder_grants_no_lock_under_the_first_layout() {
@@ -74,7 +69,7 @@ fn a_wiped_founder_grants_no_lock_under_the_first_layout() {
 
     c.start_empty(0);
     c.reconnect(0);
-    let hides_layouts = |e: &Envelope| e.involves(0) && is_layout_message(e);
+    let hides_layouts = |e: &Envelope| e.involves(0) && e.is_about_layouts();
     c.run_without(3 * SECOND, hides_layouts);
     let callers: Vec<_> = keys.iter().map(|key| c.submit(0, get(key))).collect();
     c.run_without(SECOND, hides_layouts);

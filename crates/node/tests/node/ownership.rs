@@ -111,10 +111,10 @@ fn a_replica_waits_for_its_connection_to_the_one_that_has_ownership() {
     let waiting = c.submit(second, run("n", "INCR"));
     c.settle();
     assert_eq!(c.response_to(waiting), None);
-    assert_eq!(c.redis(first, "n", "INCR"), Reply::Int(4));
+    let later = c.submit(first, run("n", "INCR"));
     c.up(second, first);
     c.settle();
-    assert_eq!(number(&c, waiting), 5);
+    assert_eq!(sorted(vec![number(&c, waiting), number(&c, later)]), [4, 5]);
 }
 
 #[test]
@@ -240,10 +240,10 @@ fn a_command_whose_read_finds_nothing_new_sends_only_its_change() {
 /// For example, a write of the other replica waits for a disk that hangs.
 #[test]
 fn a_replica_that_never_grants_its_permission_stops_no_writes() {
-    let (mut c, [_, second, _]) = counting();
+    let (mut c, [first, second, _]) = counting();
     for expected in [2, 3] {
         let caller = submit_as_first(&mut c, second, run("n", "INCR"));
-        c.run_without(3 * SECOND, is_ownership_request);
+        c.run_without(3 * SECOND, |e| e.to == first && is_ownership_request(e));
         assert_eq!(number(&c, caller), expected);
     }
 }
@@ -274,13 +274,13 @@ fn a_connection_to_a_non_replica_does_not_affect_ownership() {
 
 /// One primary is down. The other one is connected, but its disk hangs or has failed.
 #[test]
-fn a_fallback_replaces_an_unhealthy_primary_for_an_exclusive_write() {
+fn a_fallback_replaces_an_unhealthy_primary_for_a_plain_redis_write() {
     for has_failed in [false, true] {
         let mut c = Cluster::for_redis(&["here"; 4]);
         let [first, sick, down] = c.primaries("n");
-        c.redis(0, "n", "INCR");
+        c.redis(0, "n", "RPUSH a");
         c.disconnect(down);
-        let caller = c.submit(first, run("n", "INCR"));
+        let caller = c.submit(first, run("n", "RPUSH b"));
         let is_withheld = |e: &Envelope| e.to == sick && (is_merge(e) || has_failed && is_read(e));
         c.settle_without(is_withheld);
         if has_failed {

@@ -96,8 +96,10 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
 }
 
 #[test]
-fn partitioned_regions_increment_independently_and_then_converge() {
+fn regions_with_local_conditions_increment_independently_and_then_converge() {
     let mut c = Cluster::for_redis(&["eu", "us"]);
+    let local = properties(|p| p.local_conditions = Some(true));
+    c.manage(0, quorate_protocol::BucketAction::Update(local));
     assert_eq!(c.redis(0, "n", "INCR"), Reply::Int(1));
     c.unlink(0, 1);
     assert_eq!(c.redis(0, "n", "INCRBY 10"), Reply::Int(11));

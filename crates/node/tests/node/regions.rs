@@ -129,6 +129,7 @@ fn us_has(responded: u32) -> Vec<RegionReplicas> {
         region: "us".to_owned(),
         replicas: 3,
         responded,
+        home_of: None,
     }]
 }
 

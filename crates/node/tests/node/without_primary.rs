@@ -276,15 +276,15 @@ fn a_restored_replica_sends_no_tombstone_of_an_unconfirmed_value() {
 }
 
 #[test]
-fn increments_continue_while_one_primary_is_down_and_another_recovers() {
+fn additions_continue_while_one_primary_is_down_and_another_recovers() {
     let mut c = Cluster::expiring(5, BucketKind::Redis);
-    restore_between(&mut c, run(KEY, "INCR"), run(KEY, "INCR"));
+    restore_between(&mut c, run(KEY, "RPUSH a"), run(KEY, "RPUSH a"));
     let [recovering, complete, down] = c.primaries(KEY);
     c.disconnect(down);
     for (at, count) in [(complete, 3), (recovering, 4), (c.fallbacks(KEY)[0], 5)] {
-        let response = call_during_recovery(&mut c, at, false, run(KEY, "INCR"));
+        let response = call_during_recovery(&mut c, at, false, run(KEY, "RPUSH a"));
         assert_eq!(reply_in(&response), Reply::Int(count));
     }
-    let lock = call_during_recovery(&mut c, complete, false, run(KEY, "SET v NX"));
+    let lock = call_during_recovery(&mut c, complete, false, run(KEY, "LPOP"));
     assert_matches!(lock.rejection(), Rejection::Recovering(_));
 }

@@ -387,6 +387,10 @@ pub struct BucketDocument<'a> {
     sloppy: bool,
     /// Whether write conditions are enforced per region instead of cluster-wide.
     local_conditions: bool,
+    /// Whether `MULTI` and `RENAME` may span hash tags, although that is not atomic. Only Redis
+    /// databases have this property.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    non_atomic_multi: Option<bool>,
     /// `true` while the bucket is closed to clients, because its restore from a backup is
     /// incomplete. Absent otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -432,6 +436,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             home,
             accepts_writes: _,
             restore: _,
+            non_atomic_multi,
         } = bucket;
         BucketDocument {
             name,
@@ -454,6 +459,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             max_siblings: bucket.has_siblings().then_some(*max_siblings),
             sloppy: *sloppy,
             local_conditions: *local_conditions,
+            non_atomic_multi: non_atomic_multi.filter(|_| kind == BucketKind::Redis.name()),
             closed: bucket.is_closed().then_some(true),
         }
     }

@@ -167,7 +167,8 @@ properties! {
         PropertyChanges {
             /// Whether an update may be acknowledged while regions are unreachable, at the risk
             /// that a concurrent change in those regions undoes it. This request option is not
-            /// stored, and applies only to a bucket's first generation.
+            /// stored. After a bucket's first generation, it applies only to an update that sets
+            /// nothing but `local_conditions`.
             pub skip_unreachable_regions: bool,
         }
         Properties {
@@ -188,6 +189,11 @@ properties! {
             pub restore: Option<Box<RestoreState>>,
         }
     ]
+
+    /// Whether a Redis database accepts `MULTI` and `RENAME` across hash tags, which are not
+    /// atomic. In a description, `None` means feature level 1, which always accepts them.
+    non_atomic_multi: bool = flag, stored non_atomic_multi: Option<bool>,
+        described non_atomic_multi: Option<bool>, mutable(assign), unset "false";
 }
 
 /// The names of all bucket properties, in the order in which tables and messages list them.
@@ -207,6 +213,7 @@ pub const PROPERTIES: [&str; PROPERTY_COUNT] = [
     "max_siblings",
     "sloppy",
     "local_conditions",
+    "non_atomic_multi",
 ];
 
 impl BucketDescription {
@@ -240,6 +247,10 @@ impl BucketDescription {
             ("max_siblings", text_if(self.has_siblings(), max_siblings)),
             ("sloppy", Some(self.sloppy.to_string())),
             ("local_conditions", text_if(self.local_conditions, true)),
+            (
+                "non_atomic_multi",
+                text_if(self.non_atomic_multi == Some(true), true),
+            ),
         ];
         all.into_iter()
             .filter_map(|(name, text)| Some((name, text?)))

@@ -210,7 +210,7 @@ variants! {
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockSkew
         Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved LimitExceeded BucketClosed;
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping
-        Consensus;
+        Consensus Permission Recall;
     Phase: Prepare Accept;
     Vote: Promised Accepted Rejected LogTooLarge;
     LayoutRequest: Announce Prepare Accept Summary;
@@ -219,7 +219,7 @@ variants! {
     ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotForwarded
         MissingDependencies SameRecord
         Rejected
-        Maintenance Layout Done Vote;
+        Maintenance Layout Done Vote Granted Revoked;
     LayoutReply: State Promised Accepted Rejected Summary;
     MaintenanceReply: Known Root Roots Parts Tombstones Records DotStatuses TombstonesConfirmed
         TombstonesPurged Repaired Stream Handshake;

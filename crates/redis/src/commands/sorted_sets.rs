@@ -228,16 +228,11 @@ struct AddOptions {
     incr: bool,
 }
 
-/// Whether the arguments of a `ZADD` have `NX`, `XX`, `GT` or `LT`.
-pub(crate) fn has_condition(arguments: &[Bytes]) -> bool {
+/// Returns the options among the arguments of a `ZADD`.
+pub(crate) fn add_options(arguments: &[Bytes]) -> impl Iterator<Item = &Bytes> {
     arguments
         .iter()
         .take_while(|argument| argument.iter().all(u8::is_ascii_alphabetic))
-        .any(|option| {
-            [b"nx", b"xx", b"gt", b"lt"]
-                .iter()
-                .any(|name| option.eq_ignore_ascii_case(*name))
-        })
 }
 
 impl AddOptions {

@@ -39,14 +39,14 @@ fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
     let first = send_request(
         &cluster,
         0,
-        "SET a 1\nINCR a\nHSET h x 1 y 2\nEXPIRE h 100\nGET a\nBLPOP l 0",
+        "SET a 1\nINCR a\nHSET {a}h x 1 y 2\nEXPIRE {a}h 100\nGET a\nBLPOP l 0",
     );
     assert!(first.starts_with("+OK :2 :2 :1 $1 2 -ERR "), "{first}");
     assert_eq!(
-        send_request(&cluster, 1, "HLEN h\nTTL a\nTYPE h\nTYPE b"),
+        send_request(&cluster, 1, "HLEN {a}h\nTTL a\nTYPE {a}h\nTYPE b"),
         ":2 :-1 +hash +none"
     );
-    let transaction = "MULTI\nINCR a\nDEL h\nINCR h\nEXEC";
+    let transaction = "MULTI\nINCR a\nDEL {a}h\nINCR {a}h\nEXEC";
     assert_eq!(
         send_request(&cluster, 2, transaction),
         "+OK +QUEUED +QUEUED +QUEUED *3 :3 :1 :1"

@@ -67,6 +67,7 @@ impl LayoutChangeFault {
         let may_lose_nodes = world.scope.may_declare_dead
             && !world.faults.has_zombies
             && !world.profile.linearizable
+            && !world.profile.exclusive
             && world.profile.regions == 1;
         if may_lose_nodes && world.rng.random_bool(0.1) && destroy_random_nodes(world) {
             return world.set_timer::<Self>(FORCE_EVERY_US);

@@ -26,6 +26,8 @@ pub struct Profile {
     /// Whether the run has a single workload, in which clients in all regions race to create keys
     /// while the home region moves. No request may fail.
     pub home_moves: bool,
+    /// Whether the run has a single workload, in which clients race with exclusive writes.
+    pub exclusive: bool,
     /// Whether operators upgrade nodes to a version with a new feature level, and downgrade them.
     pub updates: bool,
     /// Whether operators perform rolling restarts.
@@ -93,6 +95,7 @@ impl Profile {
         changes: false,
         alterations: false,
         home_moves: false,
+        exclusive: false,
         updates: false,
         restarts: false,
         retirements: false,
@@ -185,6 +188,23 @@ impl Profile {
         faults: false,
         home_moves: true,
         spares: 0,
+        ..Profile::ALTERATIONS
+    };
+    /// Races for names, last items, locks and numbers, with layout changes and frequent faults that
+    /// destroy no data.
+    pub const EXCLUSIVE: Profile = Profile {
+        name: "exclusive",
+        exclusive: true,
+        partitions: 2,
+        ..Profile::CHANGES
+    };
+    /// Like [`Profile::EXCLUSIVE`], in two regions whose home moves.
+    pub const EXCLUSIVE_REGIONS: Profile = Profile {
+        name: "exclusive-regions",
+        exclusive: true,
+        copies: 3,
+        nodes: (6, 7),
+        spares: 1,
         ..Profile::ALTERATIONS
     };
     /// Layout changes with latency, but no faults.
@@ -348,7 +368,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 46] = [
+    pub const ALL: [Profile; 48] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -358,6 +378,8 @@ impl Profile {
         Profile::CHANGES,
         Profile::ALTERATIONS,
         Profile::HOME_MOVES,
+        Profile::EXCLUSIVE,
+        Profile::EXCLUSIVE_REGIONS,
         Profile::MOVES,
         Profile::RESTARTS,
         Profile::UPDATES,

@@ -129,6 +129,13 @@ pub enum Mutant {
     CoordinateAnywhere,
     /// A new write owner does not wait for the previous owner's writes.
     IgnoreOwnership,
+    /// Replicas accept the requests of an owner that has lost their permission (against rule R19).
+    AcceptRevokedTokens,
+    /// Each region decides exclusive writes for itself, although the bucket does not allow it.
+    DecideInEachRegion,
+    /// A command that is decided in the home region is acknowledged before the caller's region has
+    /// it.
+    SkipCallerQuorum,
     /// A node does not announce its shutdown.
     StopSilently,
     /// A put without a context removes each replica's current values, not only the coordinator's,
@@ -440,6 +447,8 @@ impl Mutant {
             | Mutant::AllowImpossibleQuorum
             | Mutant::KeepPurgedRecords
             | Mutant::ReportKeyspacePurgedEarly => Profile::ALTERATIONS,
+            Mutant::AcceptRevokedTokens => Profile::EXCLUSIVE,
+            Mutant::DecideInEachRegion | Mutant::SkipCallerQuorum => Profile::EXCLUSIVE_REGIONS,
             Mutant::SkipOtherHome => Profile::HOME_MOVES,
             Mutant::IgnoresAccepted
             | Mutant::IgnoresPromise

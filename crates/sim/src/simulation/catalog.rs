@@ -35,6 +35,7 @@ use crate::workloads::crdt::CrdtWorkload;
 use crate::workloads::creations::BucketCreationWorkload;
 use crate::workloads::degraded::RecoveryWorkload;
 use crate::workloads::duplicates::DuplicateWorkload;
+use crate::workloads::exclusive::ExclusiveWorkload;
 use crate::workloads::expiring::ExpiryWorkload;
 use crate::workloads::first_ttls::FirstTtlWorkload;
 use crate::workloads::flood::OverloadWorkload;
@@ -113,6 +114,8 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         actors.add_fault(fault);
     } else if profile.linearizable {
         add_linearizable(actors, seed, profile, linearizable_rng);
+    } else if profile.exclusive {
+        actors.add_workload(ExclusiveWorkload::new(seed));
     } else if profile.home_moves {
         actors.add_workload(ContentionWorkload::new(seed));
     } else if profile.targets_alterations() {
@@ -208,7 +211,7 @@ fn add_common_faults(world: &mut World) {
 /// Draws the mean interval between layout changes. Short runs need frequent changes.
 fn draw_change_gap_us(profile: &Profile, rng: &mut ChaCha12Rng) -> u64 {
     let drawn = rng.random_range(1_000_000..10_000_000);
-    if profile.linearizable || profile.collections {
+    if profile.linearizable || profile.collections || profile.exclusive {
         2_000_000
     } else if profile.targets_alterations() || (profile.alterations && profile.mixed) {
         1_200_000

@@ -118,7 +118,8 @@ pub(crate) fn run_faults(world: &mut World) {
     if world.profile.overload {
         return world.run_for(flood::fault_phase_us(&world.profile));
     }
-    if world.profile.linearizable || world.profile.home_moves || world.profile.lifecycle {
+    let profile = &world.profile;
+    if profile.linearizable || profile.home_moves || profile.lifecycle || profile.exclusive {
         let has_ended = |world: &mut World| !world.actors.needs(ActorRequirement::TimeToWork);
         return world.run_until(RUN_US_MAX, STATUS_US, has_ended);
     }

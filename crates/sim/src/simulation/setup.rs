@@ -97,7 +97,11 @@ fn draw_mix(world: &mut World, seed: u64) -> OperationMix {
     let profile = &world.profile;
     let mut mix = match profile.focus {
         Some(focus) => focus.mix(),
-        None if profile.linearizable || profile.home_moves || profile.has_only_crdts() => {
+        None if profile.linearizable
+            || profile.home_moves
+            || profile.exclusive
+            || profile.has_only_crdts() =>
+        {
             OperationMix::default()
         }
         None => OperationMix::draw(profile, seed, &world.cluster.first_layout, &mut world.rng),
@@ -138,6 +142,7 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     let is_directed = profile.focus.is_some() || profile.linearizable;
     let is_short = is_directed
         || profile.overload
+        || profile.exclusive
         || profile.has_only_crdts()
         || profile.targets_alterations();
     let ttl_skew_us = if expiring::is_long_run(seed) && !is_short {

@@ -2,8 +2,9 @@
 //!
 //! Clients of the other nodes create keys with a condition and an absolute expiry time, in a
 //! linearizable bucket and in an eventually consistent one. From ten seconds after the start of the
-//! fault, each of these puts must succeed, and its value must not count as expired. If the node is
-//! a latency outlier, linearizable puts must not wait for it.
+//! fault, each of these puts must succeed if its majority does not need that node, and its value
+//! must not count as expired. If the node is a latency outlier, linearizable puts must not wait for
+//! it.
 //!
 //! Before the fault, a client stores a linearizable value with a TTL, takes a lock, and dies. The
 //! value must not expire early, and a rival must get the lock while the fault lasts.
@@ -144,12 +145,10 @@ impl RecoveryWorkload {
     }
 
     fn send_requests(&mut self, world: &mut World, step: usize) {
-        self.put(
-            world,
-            BUCKETS[step % 2],
-            &format!("key-{step}"),
-            step >= RECOVERED,
-        );
+        let bucket = BUCKETS[step % 2];
+        let has_majority = bucket == BUCKETS[1] || home_tolerates_fault(world);
+        let must_succeed = step >= RECOVERED && has_majority;
+        self.put(world, bucket, &format!("key-{step}"), must_succeed);
         if step < FAULT {
             return;
         }
@@ -185,13 +184,11 @@ fn backoffs(world: &World) -> u64 {
     count.copied().unwrap_or(0)
 }
 
-/// Whether a request was rejected for lack of a local quorum in a region with two replicas. Such a
-/// quorum needs the link between them.
-fn lacks_second_replica(response: &Response) -> bool {
-    let Response::Rejected(Rejection::Unavailable { regions, .. }) = response else {
-        return false;
-    };
-    regions.iter().any(|region| region.replicas == 2)
+/// Whether the home region keeps a majority of a key's primaries without any one node or link.
+fn home_tolerates_fault(world: &World) -> bool {
+    let layout = &world.cluster.first_layout;
+    let machines = layout.regions().map(|region| layout.machines(region)).min();
+    world.profile.copies >= 3 && machines >= Some(3)
 }
 
 impl Workload for RecoveryWorkload {
@@ -241,9 +238,6 @@ impl Workload for RecoveryWorkload {
         if !world.network.is_fully_connected() && matches!(sent.op, Op::Put { must_succeed: true })
         {
             let is_linearizable = sent.key.starts_with(BUCKETS[1]);
-            if !is_linearizable && lacks_second_replica(&response) {
-                return;
-            }
             // A proposer that loses a duel fails the writes in its log. If it backs off, it also
             // rejects those that it had queued.
             let has_lost_duel = match &response {

@@ -17,9 +17,9 @@
 //!   years through a single replica. The other replicas may delete the data meanwhile, and must
 //!   recover it.
 //!
-//! Without faults, each region returns each value of a `sum` only once, and every script succeeds
-//! on its first attempt despite clock skew. Values also remain unique during layout changes and
-//! rolling restarts, and commands sent to nodes other than the restarting one must not fail.
+//! Each value of a `sum` is returned only once, unless a disk has lost data. Without faults, every
+//! script succeeds on its first attempt despite clock skew. During rolling restarts, commands sent
+//! to nodes other than the restarting one must not fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -362,7 +362,7 @@ impl RedisWorkload {
         violations
     }
 
-    /// Checks that each number was returned once in each region.
+    /// Checks that each number was returned once.
     fn check_numbers(&self) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let sums = self
@@ -370,10 +370,10 @@ impl RedisWorkload {
             .sent
             .iter()
             .filter(|sent| sent.key.starts_with("sum"));
-        let numbers = sums.filter_map(|sent| Some((&sent.key, sent.op.region, sent.op.number?)));
+        let numbers = sums.filter_map(|sent| Some((&sent.key, sent.op.number?)));
         let duplicates = numbers.filter(|number| !seen.insert(*number));
         duplicates
-            .map(|(key, _, number)| format!("key {key}: {number} was returned twice"))
+            .map(|(key, number)| format!("key {key}: {number} was returned twice"))
             .collect()
     }
 
@@ -615,11 +615,11 @@ impl Workload for RedisWorkload {
     fn check(&mut self, world: &mut World) {
         let was_full = world.stats.counts.contains_key("full disk");
         self.all_deletes_hide = world.profile.regions > 1 && !was_full;
-        if self.is_calm || had_no_faults(world) {
-            world.violations.extend(self.check_numbers());
-        }
         if world.fault_log.has_unpredictable_values() {
             return;
+        }
+        if world.has_kept_all_data() || self.is_calm {
+            world.violations.extend(self.check_numbers());
         }
         for (_, key) in self.keys() {
             let violations = match read_final_value(world, &key) {

@@ -408,6 +408,7 @@ impl Mutator {
             | (Mutant::ServeOldReads, ReplicaRequest::Read(_) | ReplicaRequest::Scan(_)) => {
                 header.layout_version = header.layout_version.max(known.newest().version());
             }
+            (Mutant::AcceptRevokedTokens, _) => header.permission = None,
             (Mutant::BootstrapNothing, ReplicaRequest::Layout(message)) => {
                 skip_bootstrap(message, known)
             }
@@ -564,7 +565,7 @@ fn forge_reply(
     match (mutant, request) {
         (Mutant::IgnoreBucketDrops, ReplicaRequest::Bucket(_))
         | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
-        (Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership, ReplicaRequest::Ownership(_))
+        (Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership, ReplicaRequest::Permission(_))
         | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
         // Only the table requests of a listing have a deadline.
         (Mutant::ListOwnBuckets, ReplicaRequest::Buckets(_)) if header.timeout_ms > 0 => {
@@ -586,6 +587,13 @@ fn forge_reply(
                 .replicas_in_layout(known.newest(), merge.vnode.partition);
             let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
             (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
+        }
+        (Mutant::SkipCallerQuorum, ReplicaRequest::Merge(merge)) => {
+            let is_relayed =
+                merge.route.coordinator.is_some() || !merge.route.forward_to.is_empty();
+            let is_awaited = !merge.route.quiet && header.permission.is_none();
+            let leaves_region = world.cluster.is_cross_region(from, to);
+            (is_awaited && (is_relayed || leaves_region)).then_some(MERGED)
         }
         (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
             let known = world.cluster.hosts[to].node.as_ref()?.layouts();

@@ -294,6 +294,14 @@ fn conditional_writes_have_one_winner_while_the_home_moves() {
 
 #[test]
 #[ignore = "slow"]
+fn exclusive_writes_have_one_winner_despite_faults() {
+    let sometimes = ["winner", "OwnershipAcquired", "LayoutComplete"];
+    first_seeds_hold(20, &Profile::EXCLUSIVE, &sometimes);
+    first_seeds_hold(10, &Profile::EXCLUSIVE_REGIONS, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
 fn invariants_hold_with_restarts() {
     let sometimes = ["restart", "LayoutComplete", "OwnershipAcquired"];
     // In seeds 42 and 95, a replica that is being bootstrapped rejects a write at first. In seed

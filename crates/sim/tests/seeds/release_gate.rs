@@ -67,6 +67,9 @@ test_mutants! {
     TrustOwnClock
     CoordinateAnywhere
     IgnoreOwnership
+    AcceptRevokedTokens
+    DecideInEachRegion
+    SkipCallerQuorum
     StopSilently
     OverwriteEverywhere
     ForgetFeatureLevel

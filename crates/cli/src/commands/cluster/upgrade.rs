@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, NodeStatus};
+use quorate_protocol::{ApplyLayoutRequest, BucketKind, ClusterStatus, NodeStatus};
 use quorate_ring::Layout;
 use serde_json::json;
 
 use super::misplaced::check_addresses;
 use super::outage::apply_layout;
 use super::progress;
+use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -55,6 +56,7 @@ impl UpgradeArgs {
             }
             if newest.feature_level() < SECOND_LEVEL && level >= SECOND_LEVEL {
                 check_addresses(&self.cluster.load()?, newest).await?;
+                name_affected_databases(&client, newest).await?;
                 await_hints(&client, status).await?;
             }
             let apply = ApplyLayoutRequest {
@@ -78,6 +80,36 @@ impl UpgradeArgs {
             }
         })
     }
+}
+
+/// Names the Redis databases that reject commands at level 2 which they accept now.
+async fn name_affected_databases(client: &Client, layout: &Layout) -> Result<(), Failure> {
+    let mut databases = all_buckets(client).await?;
+    databases.retain(|bucket| bucket.kind == BucketKind::Redis.name());
+    for bucket in databases {
+        let name = &bucket.name;
+        output::remark(&format!(
+            "Redis database '{name}' will reject MULTI and RENAME across hash tags; if your \
+             application needs them, run `quorate bucket update {name} --non-atomic-multi true` \
+             right after this command"
+        ));
+        let regions = match &bucket.regions {
+            Some(regions) => regions.len(),
+            None => layout.regions().count(),
+        };
+        if regions > 1
+            && !bucket.local_conditions
+            && !bucket.consistency.is_linearizable()
+            && let Some(home) = &bucket.home
+        {
+            output::remark(&format!(
+                "Redis database '{name}' will decide INCR, SET NX, pops and scripts in region \
+                 {home}, and reject them while that region is unreachable; to keep deciding them \
+                 in each region, run `quorate bucket update {name} --local-conditions true`"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Waits until each node has been without hints once. Version 0.3 let fallbacks acknowledge any

@@ -290,6 +290,7 @@ pub(crate) mod tests {
             ttl_ms: None,
             sloppy: false,
             local_conditions: false,
+            non_atomic_multi: None,
             group_by: None,
             consistency: Consistency::Eventual,
             keyspace: named.name.clone(),

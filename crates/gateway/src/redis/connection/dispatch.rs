@@ -15,6 +15,7 @@ use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use super::atomicity::{is_atomic, is_bulk_operation};
 use super::frontend::{Frontend, ServedAddress};
 use super::inbox::ReceiveBuffer;
 use super::info::info;
@@ -409,6 +410,13 @@ impl Connection {
             (Some(watch), _) if watch.has_failed => "a previous WATCH failed",
             (_, None) => "of previous errors.",
             (watch, Some(commands)) => {
+                let caller = &self.session.caller;
+                let is_allowed = is_atomic(&commands, watch.as_deref(), caller.database)
+                    || (watch.is_none() && is_bulk_operation(&commands));
+                if !is_allowed {
+                    let store = caller.acquire_store().await?;
+                    Box::pin(store.check_non_atomic_allowed("transaction")).await?;
+                }
                 pipeline.begin_multi(&commands, watch).await?;
                 for (command, argv) in commands {
                     self.run(command, &argv[1..], pipeline).await;

@@ -1,5 +1,5 @@
 //! Multi-key commands across hash tags, which Redis Cluster rejects with `CROSSSLOT`. They are not
-//! atomic: each key is read and written separately.
+//! atomic: each key is read and written separately. `RENAME` therefore needs `non_atomic_multi`.
 
 use std::sync::Arc;
 
@@ -34,6 +34,9 @@ pub(super) async fn run(
 ) -> Result<Reply, Error> {
     // `RENAME` is the only write command that may span hash tags.
     if command.writes() {
+        let store = caller.acquire_store().await?;
+        store.check_non_atomic_allowed("RENAME").await?;
+        drop(store);
         return rename(caller, command, arguments, memory).await;
     }
     let mut read_set = ReadSet::new(caller, memory, None, false);

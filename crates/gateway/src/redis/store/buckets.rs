@@ -9,11 +9,12 @@ use quorate_protocol::{
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
 
 use super::client::Store;
-use super::databases::{BUCKET_RETRY_DELAY, BUCKET_WAIT_MAX, bucket_name};
+use super::databases::{BUCKET_RETRY_DELAY, BUCKET_WAIT_MAX, CachedProperties, bucket_name};
 use super::errors::error_from_response;
 
-/// How long a bucket's `ttl` is cached. Scripts see a changed `ttl` after at most this time.
-const TTL_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long a bucket's properties are cached. Transactions and scripts see a change after at most
+/// this time.
+const PROPERTIES_AGE_MAX: Duration = Duration::from_secs(1);
 
 fn build_bucket_request(database: u16, action: BucketAction) -> Request {
     let bucket = bucket_name(database);
@@ -59,19 +60,37 @@ impl Store {
 
     /// Returns the bucket's default time to live for new values, in milliseconds.
     pub(super) async fn ttl_ms(&self) -> Result<Option<u64>, Error> {
-        let cached = &self.caller.context.databases.ttls[usize::from(self.caller.database)];
-        if let Some((ttl_ms, _)) = cached
-            .lock()
-            .await
-            .filter(|(_, fetched_at)| fetched_at.elapsed() < TTL_AGE_MAX)
+        Ok(self.properties().await?.ttl_ms)
+    }
+
+    /// Fails unless the database accepts an `operation` that cannot be atomic.
+    pub(crate) async fn check_non_atomic_allowed(&self, operation: &str) -> Result<(), Error> {
+        if self.properties().await?.non_atomic_multi {
+            return Ok(());
+        }
+        let bucket = self.caller.bucket();
+        let message = format!(
+            "{operation} is not confined to one hash tag, so it cannot be atomic; nothing was \
+             applied; give its keys a common hash tag such as the prefix '{{shop}}:', use a \
+             pipeline without MULTI, or give up atomicity with `quorate bucket update {bucket} \
+             --non-atomic-multi true`"
+        );
+        Err(Error::CrossSlot(message.into()))
+    }
+
+    async fn properties(&self) -> Result<CachedProperties, Error> {
+        let cached = &self.caller.context.databases.properties[usize::from(self.caller.database)];
+        if let Some(properties) = *cached.lock().await
+            && properties.fetched_at.elapsed() < PROPERTIES_AGE_MAX
         {
-            return Ok(ttl_ms);
+            return Ok(properties);
         }
         match self.send_request(BucketAction::Show).await {
-            Response::Bucket(bucket) => {
-                *cached.lock().await = Some((bucket.ttl_ms, Instant::now()));
-                Ok(bucket.ttl_ms)
-            }
+            Response::Bucket(bucket) => Ok(*cached.lock().await.insert(CachedProperties {
+                ttl_ms: bucket.ttl_ms,
+                non_atomic_multi: bucket.non_atomic_multi != Some(false),
+                fetched_at: Instant::now(),
+            })),
             response => Err(error_from_response(response, false)),
         }
     }

@@ -183,6 +183,10 @@ impl Store {
         };
         let responses = match response {
             Response::Keys(responses) if responses.len() == by_key.len() => responses,
+            // Only the exclusive commands need the home region's majority.
+            Response::Rejected(Rejection::Unavailable { .. }) if has_mixed_units(parts) => {
+                return Ok(SendOutcome::MustSplit);
+            }
             other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
                 let is_denied = matches!(other, Response::Rejected(Rejection::PermissionDenied(_)));
                 if is_denied && !has_writes && !has_multiple_units(parts) {
@@ -284,6 +288,15 @@ impl Store {
 /// Whether the operations belong to several commands or transactions.
 fn has_multiple_units(parts: &[KeyOperation]) -> bool {
     parts.iter().any(|part| part.unit != parts[0].unit)
+}
+
+/// Whether only some of the commands or transactions are exclusive.
+fn has_mixed_units(parts: &[KeyOperation]) -> bool {
+    let mut units = parts
+        .chunk_by(|a, b| a.unit == b.unit)
+        .map(|unit| unit.iter().any(|part| part.command.is_exclusive()));
+    let first = units.next();
+    units.any(|is_exclusive| Some(is_exclusive) != first)
 }
 
 /// Decides whether a failed multi-key or transactional request is split and retried, or fails.

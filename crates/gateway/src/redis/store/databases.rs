@@ -16,14 +16,19 @@ pub(super) const BUCKET_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct DatabaseCache {
     /// For each database, whether its bucket exists and has the kind `redis`.
     pub(super) is_created: [AtomicBool; DATABASES as usize],
-    /// For each database, the `ttl` of its bucket.
-    pub(super) ttls: [Mutex<Option<KnownTtl>>; DATABASES as usize],
+    /// For each database, the properties of its bucket.
+    pub(super) properties: [Mutex<Option<CachedProperties>>; DATABASES as usize],
     /// Held while a bucket is being created, so that only one is created at a time.
     pub(super) creating: Mutex<()>,
 }
 
-/// A bucket's time to live in milliseconds, and when it was fetched.
-type KnownTtl = (Option<u64>, Instant);
+/// The bucket properties that the frontend applies itself.
+#[derive(Clone, Copy)]
+pub(super) struct CachedProperties {
+    pub(super) ttl_ms: Option<u64>,
+    pub(super) non_atomic_multi: bool,
+    pub(super) fetched_at: Instant,
+}
 
 /// Returns the name of the bucket that stores a numbered Redis database.
 pub(crate) fn bucket_name(database: u16) -> String {

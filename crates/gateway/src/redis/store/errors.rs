@@ -69,6 +69,15 @@ pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Err
             "create the bucket with `quorate bucket create {name} --kind redis`"
         )),
         Rejection::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
+        Rejection::Unavailable { regions, .. }
+            if let Some(name) = regions.iter().find_map(|it| it.home_of.as_ref()) =>
+        {
+            Some(format!(
+                "this command is decided in the home region; retry later, or let each region \
+                 decide for itself, so that two can give the same reply, with `quorate bucket \
+                 update {name} --local-conditions true --skip-unreachable-regions`"
+            ))
+        }
         other => other.default_hint().map(str::to_owned),
     };
     let message = with_hint(rejection, hint);

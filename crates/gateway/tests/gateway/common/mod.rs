@@ -376,6 +376,7 @@ impl State {
                 ttl_ms: None,
                 sloppy: true,
                 local_conditions: false,
+                non_atomic_multi: None,
                 group_by: None,
                 consistency: Consistency::Eventual,
                 keyspace: "default".to_owned(),

@@ -151,6 +151,7 @@ fn missing() -> RegionReplicas {
         region: "ap".to_owned(),
         replicas: 3,
         responded: 0,
+        home_of: None,
     }
 }
 

@@ -87,7 +87,7 @@ pub(crate) struct BucketPolicy {
     pub(crate) closed_generation: Option<u32>,
     /// The rule for storing related keys in the same partition.
     pub(crate) grouping: KeyGrouping,
-    /// Whether write conditions are enforced per region instead of cluster-wide.
+    /// The bucket property. Requests use `NodeContext::has_local_conditions`.
     pub(crate) local_conditions: bool,
 }
 
@@ -124,13 +124,6 @@ impl BucketPolicy {
             required,
         }))
     }
-}
-
-/// Whether write conditions are enforced per region instead of cluster-wide.
-fn has_local_conditions(properties: &Properties) -> bool {
-    let is_local =
-        properties.local_conditions || rules_of(properties.kind).properties().is_exclusive;
-    is_local && !properties.consistency.is_linearizable()
 }
 
 /// Whether clients may write to a bucket. The cluster's own bucket is never created explicitly.
@@ -552,7 +545,10 @@ impl BucketCatalog {
             pw: defaults.pw.to_string(),
             dw: defaults.dw.to_string(),
             sloppy: defaults.sloppy,
-            local_conditions: has_local_conditions(&properties),
+            local_conditions: properties.local_conditions,
+            non_atomic_multi: layouts
+                .is_at_level_2()
+                .then(|| properties.non_atomic_multi.unwrap_or(false)),
             max_siblings: properties
                 .max_siblings
                 .unwrap_or(u32::try_from(self.max_siblings).unwrap_or(u32::MAX)),
@@ -639,7 +635,7 @@ impl BucketCatalog {
             accepts_writes: accepts_writes(&entry, &self.defaults),
             closed_generation: entry.is_closed().then_some(entry.generation),
             grouping: KeyGrouping::new(properties.kind.name(), properties.group_by.as_deref()),
-            local_conditions: has_local_conditions(&properties),
+            local_conditions: properties.local_conditions,
         };
         Ok(CatalogEntry {
             id: entry.id(),

@@ -238,9 +238,13 @@ impl BucketCatalog {
             let keyspace = placement.keyspace_id();
             superseded::new_generation_entry(&current, next, keyspace, is_explicit, restore_source)?
         };
+        let may_skip_regions = if entry.generation == 0 {
+            is_creation || changes.skip_unreachable_regions
+        } else {
+            is_home_override(action)
+        };
         Ok(Proposal {
-            may_skip_regions: entry.generation == 0
-                && (is_creation || changes.skip_unreachable_regions),
+            may_skip_regions,
             entry,
             must_be_empty,
         })
@@ -278,6 +282,11 @@ impl BucketCatalog {
         if !properties.has_siblings && given.max_siblings.is_some() {
             return invalid(format!(
                 "max_siblings is not supported for bucket kind {kind}"
+            ));
+        }
+        if !properties.has_commands && given.non_atomic_multi == Some(true) {
+            return invalid(format!(
+                "non_atomic_multi is not supported for bucket kind {kind}"
             ));
         }
         if let Some(ms) = given.ttl_ms {
@@ -340,7 +349,7 @@ impl BucketCatalog {
     /// replicas in `up`. Those regions learn of the change later, and if the bucket was also
     /// changed there, the earlier change may win. Therefore only creations and updates with an
     /// explicit override skip regions, and only in the first generation, where a change deletes no
-    /// data.
+    /// data. [`is_home_override`] has the exception.
     ///
     /// If the bucket's keyspace names its regions, every node must know the bucket. Otherwise a
     /// node would store its data in the `default` keyspace, possibly in another region. This
@@ -394,7 +403,7 @@ impl BucketCatalog {
             }
         });
         let mut quorums: Vec<QuorumSpec> = majorities.collect();
-        if is_restricted && *action != BucketAction::Clear {
+        if is_restricted && *action != BucketAction::Clear && !is_home_override(action) {
             let replicas = layouts.nodes().into_iter().map(|node| ReplicaNode {
                 node,
                 region: before.region(),
@@ -426,6 +435,17 @@ impl BucketCatalog {
         }
         false
     }
+}
+
+/// Whether the action only sets `local_conditions`, and skips unreachable regions. This must be
+/// possible for every bucket while its home region is unreachable.
+fn is_home_override(action: &BucketAction) -> bool {
+    let changes = PropertyChanges {
+        local_conditions: Some(true),
+        skip_unreachable_regions: true,
+        ..PropertyChanges::default()
+    };
+    matches!(action, BucketAction::Update(requested) if *requested == changes)
 }
 
 /// Rejects the properties that would weaken a linearizable bucket (rule L2).

@@ -492,17 +492,6 @@ impl NodeContext {
         is_suspect || (self.has_full_disk(node) && self.is_up(node))
     }
 
-    /// Whether most of a vnode's replicas in a region are up and not degraded.
-    pub(crate) fn has_working_majority(&self, region: u16, replicas: &[ReplicaNode]) -> bool {
-        let in_region = replicas.iter().filter(|replica| replica.region == region);
-        let working = in_region.clone().filter(|replica| {
-            !replica.is_dead
-                && self.is_up(replica.node)
-                && !self.is_degraded(replica.node, replicas)
-        });
-        working.count() > in_region.count() / 2
-    }
-
     /// Returns all nodes in the region of `member`, including `member` itself.
     fn region_members(&self, member: NodeId) -> Vec<NodeId> {
         let region = self.region_of(member);

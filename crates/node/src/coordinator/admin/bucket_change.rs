@@ -70,6 +70,9 @@ impl Coordinator {
             if let Some(kind) = changes.kind {
                 check_kind_supported(cx, kind)?;
             }
+            if changes.non_atomic_multi.is_some() {
+                check_feature_level(cx, FeatureLevel::SECOND, "non_atomic_multi")?;
+            }
             if let Some(keyspace) = &changes.keyspace {
                 cx.buckets
                     .check_may_create_keyspace(keyspace, &request_cx.principals)?;

@@ -81,6 +81,7 @@ impl Coordinator {
         let request_cx = RequestContext {
             uses_response_memory: false,
             ownership: None,
+            original: None,
             disk_wait: None,
             waiting_id: None,
             reply_to,

@@ -143,14 +143,13 @@ impl Coordinator {
             }
             return;
         }
-        let target = forward
-            .request
-            .target()
-            .map(|(bucket, key)| cx.target(bucket, key));
-        let replicas = target
-            .iter()
-            .flat_map(|target| forward.routing.locality.nodes(cx, target));
-        let rejection = cx.no_replica_reachable(replicas);
+        let rejection = match forward.request.target() {
+            Some((bucket, key)) => {
+                let target = cx.target(bucket, key);
+                forward.routing.locality.no_replica_reachable(cx, &target)
+            }
+            None => Rejection::NO_NODE,
+        };
         self.finish(cx, id, Response::Rejected(rejection));
     }
 

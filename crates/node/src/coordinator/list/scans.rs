@@ -84,7 +84,7 @@ impl Coordinator {
                 options: &list.options,
                 session: None,
                 origin: None,
-                homes: &[],
+                permissions: None,
             };
             let read = requirements.read()?;
             is_strict |= read.is_strict();

@@ -31,7 +31,7 @@ impl Coordinator {
             return Err(Rejection::InvalidArgument(reason.to_owned()));
         }
         req.target.origin = owner::required_remote_origin(&req);
-        let locality = owner::locality(cx, &req);
+        let locality = Locality::Any;
         match choose_destination(cx, &req, locality, || candidates(cx, &req.target, locality))? {
             Destination::Local => self.coordinate_as_proposer(cx, req),
             Destination::Forward(nodes) => {
@@ -60,7 +60,7 @@ impl Coordinator {
         if let Some(wait) = prefetch_condition_for_records(cx, &req) {
             return self.park(cx, req, wait);
         }
-        let ownership = Some(required_ownership(&req.target));
+        let ownership = Some(required_ownership(cx, &req.target));
         self.run_serialized(cx, req, ownership, |this, cx, req| {
             this.with_explain(cx, req, Self::begin_consensus)
         })
@@ -75,7 +75,7 @@ fn check_owner_health(cx: &NodeContext, req: &KeyRequest, sender: NodeId) -> Res
         return Ok(());
     }
     let me = cx.config.me;
-    let locality = owner::locality(cx, req);
+    let locality = Locality::Any;
     let replicas: Vec<_> = locality.replicas(cx, &req.target).copied().collect();
     if cx.is_degraded(me, &replicas) && candidates(cx, &req.target, locality).first() != Some(&me) {
         return Err(Rejection::Recovering("node is degraded".to_owned()));
@@ -89,7 +89,7 @@ fn check_owner_speed(cx: &NodeContext, req: &KeyRequest, sender: NodeId) -> Resu
     let me = cx.config.me;
     if cx.is_slow(me)
         && !cx.knows_slow_nodes(sender)
-        && candidates(cx, &req.target, owner::locality(cx, req)).first() != Some(&me)
+        && candidates(cx, &req.target, Locality::Any).first() != Some(&me)
     {
         return Err(Rejection::Recovering("node is slow".to_owned()));
     }
@@ -108,8 +108,6 @@ pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Localit
     let should_propose = cx.check_should_propose(target.vnode).is_ok();
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: should_propose && owner_selection::is_eligible(cx, target),
-        // A Paxos majority may span regions, so the proposer's region needs no majority of its own.
-        needs_regional_quorum: false,
         avoids_slow_nodes: true,
     };
     criteria.rank(cx, target, locality)

@@ -26,13 +26,15 @@ use crate::cluster::buckets::BucketPolicy;
 use crate::context::NodeContext;
 use crate::coordinator::destination::RoutingConstraints;
 use crate::coordinator::operations::{DecodedOperations, decode_request_operations};
+use crate::coordinator::write::plan::has_implied_condition;
+use crate::kinds::only_reads;
 
 /// How a request is ordered relative to concurrent requests for the same key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestClass {
     /// Unordered, as in Dynamo. Concurrent writes merge.
     Quorum,
-    /// Ordered by one replica, as long as the replicas can reach each other.
+    /// Ordered by one replica at a time. Exclusive writes also need a majority.
     OwnerSerialized,
     /// Ordered by Multi-Paxos.
     Consensus,
@@ -49,7 +51,9 @@ pub(crate) fn classify(
 ) -> RequestClass {
     match request {
         _ if policy.is_linearizable() => RequestClass::Consensus,
-        Request::Write(write) if is_exclusive(write, operations, policy) => {
+        Request::Write(write)
+            if has_commands(operations, policy) || is_exclusive(write, operations, policy) =>
+        {
             RequestClass::OwnerSerialized
         }
         // The read of a read-modify-write goes to the node that will coordinate the write.
@@ -58,13 +62,25 @@ pub(crate) fn classify(
     }
 }
 
-/// Whether a write must exclude concurrent ones: a conditional write (except `If-Match: *`), a
-/// bounded increment, or any write to a Redis bucket.
+/// Whether this is a write to a Redis bucket, even if this node does not know the bucket yet.
+fn has_commands(operations: &DecodedOperations, policy: &BucketPolicy) -> bool {
+    let mut operations = operations.iter().flatten();
+    policy.values.serializes_all_writes
+        || operations.any(|operation| operation.required_bucket_kind().is_some())
+}
+
+/// Whether a write must exclude concurrent ones, and therefore needs a majority: a conditional
+/// write (except `If-Match: *`), a bounded increment, or a Redis command whose reply decides
+/// something. Conditions that only validate reads exclude nothing.
 fn is_exclusive(write: &Write, operations: &DecodedOperations, policy: &BucketPolicy) -> bool {
-    let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
-    policy.values.is_exclusive
-        || conditions.any(|condition| *condition != Condition::Present)
-        || operations.iter().flatten().any(Operation::is_exclusive)
+    let has_condition = write.keys.iter().any(|key| match &key.condition {
+        Some(condition) => *condition != Condition::Present,
+        None => has_implied_condition(key, policy),
+    });
+    let is_read_only = operations
+        .iter()
+        .all(|of_key| !of_key.is_empty() && of_key.iter().all(only_reads));
+    (has_condition && !is_read_only) || operations.iter().flatten().any(Operation::is_exclusive)
 }
 
 /// The nodes to which a forwarded request can fail over, best first, within the constraints under

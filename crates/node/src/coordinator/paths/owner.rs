@@ -1,24 +1,30 @@
 //! The owner-serialized path, for conditional writes, bounded increments and Redis writes.
 //!
 //! Only the replica that applies a write can check and write atomically, so all nodes route these
-//! *exclusive* writes to the first healthy replica of the preference list. It acquires the vnode's
-//! ownership (`ownership`, rule R19), and then runs an ordinary quorum write. Conflicting writes
-//! can both succeed only if their coordinators cannot reach each other.
+//! writes to the first healthy replica of the preference list. It acquires the vnode's ownership
+//! (`ownership`, rule R19), and then runs an ordinary quorum write.
+//!
+//! An *exclusive* write goes to the owner in the home region, or in the caller's region with
+//! `local_conditions`, and needs a majority of the primaries there. The other Redis writes go to
+//! the owner in the caller's region, and need only their quorum.
+
+use std::sync::Arc;
 
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, Condition, OwnershipId, Rejection, Request};
 
-use crate::cluster::target::{KeyTarget, RemoteOrigin};
+use crate::cluster::target::{KeyTarget, PermissionSet, RemoteOrigin};
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::coordinator::destination::{Destination, RoutingConstraints, choose_destination};
 use crate::coordinator::key_request::KeyRequest;
-use crate::coordinator::locality::{Locality, remote_origin};
+use crate::coordinator::locality::{Locality, name_remote_home, remote_origin};
 use crate::coordinator::ownership::required_ownership;
-use crate::coordinator::paths::{owner_selection, quorum};
+use crate::coordinator::paths::{is_exclusive, owner_selection, quorum};
 use crate::coordinator::prefetch::prefetch_condition_for_write;
 use crate::coordinator::reservations::ReservationDecision;
 use crate::coordinator::waiting::Stage;
+use crate::coordinator::write::exclusive::OriginalRequest;
 use crate::coordinator::write::plan::ReadBeforeWrite;
 use crate::replica::write::KeyMutation;
 
@@ -29,36 +35,55 @@ impl Coordinator {
         cx: &mut NodeContext,
         mut req: KeyRequest,
     ) -> Result<(), Rejection> {
-        req.target.origin = required_remote_origin(&req);
-        let locality = locality(cx, &req);
+        let is_exclusive = match &req.request {
+            Request::Write(write) => is_exclusive(write, &req.operations, &req.target.policy),
+            _ => false,
+        };
+        let locality = locality(cx, &req, is_exclusive);
+        if locality == Locality::Home && is_from_neighbour_outside_home(&req) {
+            req.header.forwarded = false;
+        }
+        req.target.origin = match locality {
+            Locality::Home => origin_outside_region(&req),
+            _ => required_remote_origin(&req),
+        };
         match choose_destination(cx, &req, locality, || {
             owner_selection::candidates(cx, &req.target, locality)
         })? {
-            Destination::Local => self.coordinate_as_owner(cx, req),
+            Destination::Local => self.coordinate_as_owner(cx, req, is_exclusive),
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
             }
-            Destination::NoReplica => Err(cx.no_replica_reachable(locality.nodes(cx, &req.target))),
+            Destination::NoReplica => Err(locality.no_replica_reachable(cx, &req.target)),
         }
     }
 
     fn coordinate_as_owner(
         &mut self,
         cx: &mut NodeContext,
-        mut req: KeyRequest,
+        req: KeyRequest,
+        is_exclusive: bool,
     ) -> Result<(), Rejection> {
         if let Some(wait) = prefetch_condition_for_write(cx, &req) {
             return self.park(cx, req, wait);
-        }
-        if !req.target.policy.local_conditions {
-            req.target.homes = Some(cx.other_home_regions(&req.target));
         }
         // The read of a read-modify-write needs no ownership, because its write is conditional.
         let ownership = req
             .request
             .is_write()
-            .then(|| required_ownership(&req.target));
-        self.run_serialized(cx, req, ownership, |this, cx, req| {
+            .then(|| required_ownership(cx, &req.target));
+        self.run_serialized(cx, req, ownership, |this, cx, mut req| {
+            if let Some(ownership) = ownership
+                && is_exclusive
+            {
+                let permissions = this.ownerships.permissions(ownership);
+                check_majority(cx, &req, &permissions)?;
+                req.target.permissions = Some(permissions);
+                req.request_cx.original = Some(Arc::new(OriginalRequest {
+                    header: req.header.clone(),
+                    request: req.request.clone(),
+                }));
+            }
             this.coordinate(cx, req, read_before_write)
         })
     }
@@ -94,6 +119,26 @@ impl Coordinator {
         }
         result
     }
+}
+
+/// Rejects an exclusive write if this node cannot reach the majority that it needs.
+fn check_majority(
+    cx: &NodeContext,
+    req: &KeyRequest,
+    permissions: &PermissionSet,
+) -> Result<(), Rejection> {
+    // The new replicas do not copy the data of a node that was declared dead.
+    if cx.layouts.is_dead(cx.config.me) {
+        return Err(Rejection::NodeRemoved);
+    }
+    let target = &req.target;
+    let placement = &target.policy.placement;
+    let majority = placement.exclusive_majority(target.vnode.partition, permissions.is_local);
+    cx.check_reachable(&majority)
+        .map_err(|rejection| match req.forwarded_by() {
+            Some(caller) if !permissions.is_local => name_remote_home(rejection, target, caller),
+            _ => rejection,
+        })
 }
 
 /// Decides whether an owner-serialized write needs a quorum read first. The rule is that of
@@ -133,13 +178,11 @@ fn read_before_commands(
     }
 }
 
-/// Decides whether a compare-and-set needs a quorum read first. In a bucket with siblings, a stale
-/// comparison loses no data: a value that the write owner has missed survives as a sibling.
+/// Decides whether a compare-and-set needs a quorum read first. An owner that has caught up has all
+/// exclusive writes. A plain put that it has missed survives as a sibling.
 fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBeforeWrite {
-    if target.is_owner_outside_home_region() || !cx.has_readable_replica(target.vnode) {
+    if !cx.has_readable_replica(target.vnode) || cx.may_miss_exclusive_writes(target) {
         ReadBeforeWrite::Required
-    } else if cx.may_miss_exclusive_writes(target) {
-        ReadBeforeWrite::BestEffort
     } else {
         ReadBeforeWrite::Skip
     }
@@ -164,27 +207,71 @@ fn has_unreachable_replica_in_region(cx: &NodeContext, target: &KeyTarget) -> bo
         })
 }
 
-/// Returns whether the request must stay in this region. With `local_conditions`, each region has
-/// its own write owner. Otherwise one owner serves all regions.
-pub(super) fn locality(cx: &NodeContext, req: &KeyRequest) -> Locality {
-    if req.target.policy.local_conditions {
-        Locality::for_request(cx, req, |_, _| true).max(Locality::PreferLocal)
+/// Returns the region whose owner coordinates the request.
+fn locality(cx: &NodeContext, req: &KeyRequest, is_exclusive: bool) -> Locality {
+    let is_local = cx.has_local_conditions(&req.target.policy);
+    if is_exclusive {
+        if is_local {
+            Locality::LocalOnly
+        } else {
+            Locality::Home
+        }
+    } else if !is_local && reserves_at_home(cx, req) {
+        Locality::Home
     } else {
-        Locality::Any
+        Locality::for_request(cx, req, |_, _| true).max(Locality::PreferLocal)
     }
 }
 
-/// Returns the remote region whose quorum the request needs in addition to the owner's. A
-/// conditional write uses only the owner's local quorum. A Redis write also needs the quorum of its
-/// origin region, because its client expects to read the write afterwards.
+/// Whether a node of this region has forwarded the request, although this is not the home region.
+/// That node may still use `local_conditions`, so the request may be forwarded once more.
+fn is_from_neighbour_outside_home(req: &KeyRequest) -> bool {
+    let placement = &req.target.policy.placement;
+    let region = placement.region();
+    req.target.home_region() != Some(region)
+        && req
+            .forwarded_by()
+            .is_some_and(|node| placement.region_of(node) == region)
+}
+
+/// Whether a read takes or releases a reservation for an exclusive write, which only the owner in
+/// the home region can honour. If that region is unreachable, the read stays available here.
+fn reserves_at_home(cx: &NodeContext, req: &KeyRequest) -> bool {
+    if req.options().reservation.is_none() {
+        return false;
+    }
+    let target = &req.target;
+    let placement = &target.policy.placement;
+    if target.home_region() == Some(placement.region()) {
+        return true;
+    }
+    let majority = placement.exclusive_majority(target.vnode.partition, false);
+    req.forwarded_by().is_none() && cx.check_reachable(&majority).is_ok()
+}
+
+/// Returns the origin of a Redis request from a region without replicas, whose quorum the request
+/// needs in addition to the owner's.
 pub(super) fn required_remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
-    if !req.target.policy.values.is_exclusive {
+    if !req.target.policy.values.serializes_all_writes {
         return None;
     }
     let origin = remote_origin(req)?;
     Some(RemoteOrigin {
         needs_owner_quorum: true,
         ..origin
+    })
+}
+
+/// Returns the origin of a Redis request that another region has sent to the home region. The
+/// request also needs a quorum there, so that all connections in that region see each other's
+/// writes. Other conditional writes use only the owner's local quorum.
+fn origin_outside_region(req: &KeyRequest) -> Option<RemoteOrigin> {
+    let policy = &req.target.policy;
+    let node = req.forwarded_by()?;
+    let is_remote = policy.placement.region_of(node) != policy.placement.region();
+    (is_remote && policy.values.serializes_all_writes).then_some(RemoteOrigin {
+        node,
+        needs_owner_quorum: true,
     })
 }
 

@@ -12,7 +12,6 @@ use crate::coordinator::locality::Locality;
 pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: is_eligible(cx, target),
-        needs_regional_quorum: true,
         avoids_slow_nodes: false,
     };
     criteria.rank(cx, target, locality)
@@ -32,8 +31,6 @@ pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
 pub(super) struct OwnerSelectionCriteria {
     /// If false, this node ranks itself behind the other replicas of equal health.
     pub(super) is_self_eligible: bool,
-    /// Whether to avoid regions in which degraded replicas leave no working majority.
-    pub(super) needs_regional_quorum: bool,
     /// Whether slow nodes come after the other nodes that are not degraded.
     pub(super) avoids_slow_nodes: bool,
 }
@@ -49,16 +46,6 @@ impl OwnerSelectionCriteria {
     ) -> Vec<NodeId> {
         let me = cx.config.me;
         let replicas = &locality.replicas(cx, target).copied().collect::<Vec<_>>();
-        let degraded: Vec<_> = replicas
-            .iter()
-            .filter(|replica| cx.is_degraded(replica.node, replicas))
-            .collect();
-        let lacks_regional_quorum = |node: NodeId| {
-            degraded.iter().any(|replica| {
-                replica.region == target.policy.placement.region_of(node)
-                    && !cx.has_working_majority(replica.region, replicas)
-            })
-        };
         let mut nodes: Vec<_> = replicas
             .iter()
             .map(|replica| replica.node)
@@ -67,8 +54,7 @@ impl OwnerSelectionCriteria {
         nodes.sort_by_key(|&node| {
             (
                 cx.is_stopping(node),
-                self.needs_regional_quorum && lacks_regional_quorum(node),
-                degraded.iter().any(|replica| replica.node == node),
+                cx.is_degraded(node, replicas),
                 node == me && !self.is_self_eligible,
                 self.avoids_slow_nodes && cx.is_slow(node),
             )

@@ -115,8 +115,8 @@ impl Coordinator {
     }
 
     /// Whether a fallback may replace a recovering primary in a pre-read. Recovery can take hours,
-    /// during which one complete primary suffices for increments and additions. Conditional writes
-    /// and pops are rejected instead, as are all writes on a newly started coordinator, which will
+    /// during which one complete primary suffices for plain additions. Exclusive writes and
+    /// removals are rejected instead, as are all writes on a newly started coordinator, which will
     /// soon reach more primaries.
     fn may_replace_recovering_primary(&self, cx: &NodeContext, id: RequestId) -> bool {
         let rejected = self.read_state(id).filter(|read| read.rejection.is_some());
@@ -185,6 +185,7 @@ impl Coordinator {
                 let header = Header {
                     layout_version: cx.layouts.read_layout().version(),
                     trace,
+                    permission: target.token_for(query.node),
                     ..cx.header(deadline)
                 };
                 cx.send(query.node, Message::Replica(message_id, header, request));

@@ -5,6 +5,7 @@ use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId,
 use quorate_ring::NodeId;
 
 use crate::cluster::latency::RpcKind;
+use crate::cluster::target::KeyTarget;
 use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::RequestContext;
 use crate::coordinator::write::sloppy::HintPlacement;
@@ -15,10 +16,12 @@ pub(super) fn send_to_primary(
     cx: &mut NodeContext,
     id: RequestId,
     request_cx: &RequestContext,
+    target: &KeyTarget,
     node: NodeId,
     merge: MergeRequest,
 ) {
     let mut header = request_cx.replica_header(cx);
+    header.permission = target.token_for(node);
     if merge.route.may_wait {
         // An asynchronous write has no deadline, and omits an unsampled trace to save bytes.
         header.timeout_ms = 0;

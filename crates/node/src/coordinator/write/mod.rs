@@ -9,6 +9,7 @@
 mod catch_up;
 pub(crate) mod checks;
 pub(crate) mod events;
+pub(crate) mod exclusive;
 pub(crate) mod messages;
 pub(crate) mod plan;
 pub(crate) mod pre_read;

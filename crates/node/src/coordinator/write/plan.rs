@@ -68,6 +68,8 @@ impl KeyWritePlan {
         let kind = target.policy.values;
         let tries_header =
             !options.allow_oversized && may_need_only_header(cx, &key_write, &operations);
+        let implied_condition =
+            has_implied_condition(&key_write, &target.policy).then_some(Condition::Unchanged);
         let KeyWrite {
             action,
             context,
@@ -89,7 +91,7 @@ impl KeyWritePlan {
             // startup.
             return Err(Rejection::Overloaded);
         }
-        let condition = condition.or_else(|| implied_condition(&target, &write));
+        let condition = condition.or(implied_condition);
         let needs_value = condition.is_some() || write.needs_value();
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
@@ -106,6 +108,7 @@ impl KeyWritePlan {
                 expiry_read: ExpiryReadState::NotTried,
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
+                may_have_lost: target.permissions.is_some(),
                 max_siblings: target.policy.max_siblings,
                 allow_oversized: options.allow_oversized,
                 has_several_regions,
@@ -146,11 +149,10 @@ impl KeyWritePlan {
     }
 }
 
-/// Returns the condition that a write implies. A Redis value cannot be partially deleted, so a
-/// delete with a context requires that the value is unchanged.
-fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<Condition> {
-    let deletes_context = write.action == quorate_crdt::Action::Delete && write.context.is_some();
-    (deletes_context && target.policy.values.has_commands).then_some(Condition::Unchanged)
+/// Whether a write implies [`Condition::Unchanged`]. A Redis value cannot be partially deleted, so
+/// a delete with a context does.
+pub(crate) fn has_implied_condition(write: &KeyWrite, policy: &BucketPolicy) -> bool {
+    matches!(write.action, Action::Delete) && write.context.is_some() && policy.values.has_commands
 }
 
 /// Whether this is an unconditional put to a multi-value bucket, the only write that fallbacks may
@@ -306,10 +308,10 @@ pub(crate) fn resolve_key_targets(
         ));
     }
     let origin = first.origin;
-    let homes = first.homes.clone();
+    let permissions = first.permissions.clone();
     let others = write.keys[1..].iter().map(|key_write| KeyTarget {
         origin,
-        homes: homes.clone(),
+        permissions: permissions.clone(),
         ..cx.target(&key_write.bucket, &key_write.key)
     });
     Ok(std::iter::once(first).chain(others).collect())

@@ -246,6 +246,9 @@ impl Coordinator {
         else {
             return;
         };
+        if Self::has_outlived_layouts(cx, state.write_plan.target()) {
+            return self.restart_exclusive_write(cx, id);
+        }
         match self.build_response_if_no_op(cx, &state.write_plan) {
             Ok(None) => {}
             Ok(Some(response)) => return self.finish(cx, id, response),
@@ -289,6 +292,9 @@ impl Coordinator {
             && let Some(state) = self.requests.get_mut(&id)
         {
             state.request_cx.explain_log = log;
+        }
+        if found.is_err() && self.has_lost_permission(id) {
+            return self.restart_exclusive_write(cx, id);
         }
         let Some(state) = self.pre_read_state_mut(id) else {
             return;

@@ -93,6 +93,7 @@ impl Coordinator {
         let Some((request_cx, write)) = self.write_request_mut(id) else {
             return;
         };
+        request_cx.original = None;
         report_local_write(cx, log_config, write, &results);
         request_cx.explain(|log| log.record_local_write(cx, &write.target, &results[0]));
         write.mark_written(results, cx.replica.wall_clock().now_ms);
@@ -132,7 +133,14 @@ impl Coordinator {
                 continue;
             }
             if cx.is_up(node) {
-                send_to_primary(cx, id, request_cx, node, write.to_merge(route));
+                send_to_primary(
+                    cx,
+                    id,
+                    request_cx,
+                    &write.target,
+                    node,
+                    write.to_merge(route),
+                );
             } else {
                 write.mark_failed(node);
                 unreachable.push(node);

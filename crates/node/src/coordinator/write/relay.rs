@@ -49,11 +49,15 @@ impl RelayAssignments {
             let stats = &cx.peers[&node].stats;
             cx.health.avoids(node) || stats.is_unresponsive(cx.now, &cx.config.limits)
         };
+        // A replica that checks a permission needs a message of its own.
+        let may_use_relay = |node: NodeId| {
+            cx.peers.get(&node).is_some_and(|peer| peer.up) && target.token_for(node).is_none()
+        };
         RelayAssignments::choose(
             placement.primaries(target.vnode.partition),
             cx.config.me,
             placement.region(),
-            |node| cx.peers.get(&node).is_some_and(|peer| peer.up),
+            may_use_relay,
             is_unresponsive,
         )
     }

@@ -118,7 +118,7 @@ impl Coordinator {
             self.mark_write_failed(id, node);
             self.request_hint(cx, id, node);
         } else {
-            send_to_primary(cx, id, request_cx, node, merge);
+            send_to_primary(cx, id, request_cx, &write.target, node, merge);
         }
     }
 

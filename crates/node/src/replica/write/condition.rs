@@ -32,8 +32,9 @@ impl KeyMutation {
             merged.to_mut().merge(read);
         }
         // Skip the condition for a retry of operations that were already applied, because it held
-        // on the first attempt.
+        // on the first attempt, unless a former owner has evaluated it.
         if let Some(id) = self.write.id()
+            && !self.may_have_lost
             && self
                 .rules
                 .was_counted(&merged, id, now_ms)

@@ -86,6 +86,9 @@ pub(crate) struct KeyMutation {
     /// The precondition, checked atomically with the write. Of several conflicting conditional
     /// writes with the same coordinator, only one succeeds.
     pub(crate) condition: Option<Condition>,
+    /// Whether an earlier attempt of this write may be stored although it has lost against another
+    /// owner's write.
+    pub(crate) may_have_lost: bool,
     /// The maximum number of siblings after a put.
     pub(crate) max_siblings: usize,
     /// Whether only [`VnodeWrite::record_bytes_max`] limits the value.

@@ -239,8 +239,15 @@ impl Cluster {
             Message::Replica(id, _, ReplicaRequest::Buckets(_)) => {
                 format!("{} your buckets?", self.id(*id))
             }
-            Message::Replica(id, _, ReplicaRequest::Ownership(_)) => {
+            Message::Replica(
+                id,
+                _,
+                ReplicaRequest::Ownership(_) | ReplicaRequest::Permission(_),
+            ) => {
                 format!("{} may I own it?", self.id(*id))
+            }
+            Message::Replica(id, _, ReplicaRequest::Recall(_)) => {
+                format!("{} return my permission", self.id(*id))
             }
             Message::Replica(id, _, ReplicaRequest::Stopping) => {
                 format!("{} may I stop?", self.id(*id))
@@ -259,7 +266,8 @@ impl Cluster {
             }
             Message::Reply(id, reply) => {
                 let line = match reply {
-                    ReplicaReply::Done => "go ahead".to_owned(),
+                    ReplicaReply::Done | ReplicaReply::Granted(_) => "go ahead".to_owned(),
+                    ReplicaReply::Revoked(_) => "permission revoked".to_owned(),
                     ReplicaReply::Vote(vote) => self.vote(from, vote),
                     ReplicaReply::Layout(_) => "about layouts".to_owned(),
                     ReplicaReply::Merged { synced: true } => "merged, synced".to_owned(),

@@ -34,6 +34,11 @@ impl Envelope {
         }
     }
 
+    pub(crate) fn is_about_layouts(&self) -> bool {
+        self.as_layout_request().is_some()
+            || matches!(self.message, Message::Reply(_, ReplicaReply::Layout(_)))
+    }
+
     pub(crate) fn as_maintenance(&self) -> Option<&MaintenanceRequest> {
         match &self.message {
             Message::Replica(_, _, ReplicaRequest::Maintenance(request)) => Some(request),
@@ -66,7 +71,13 @@ pub(crate) fn is_forwarded(e: &Envelope) -> bool {
 pub(crate) fn is_ownership_request(envelope: &Envelope) -> bool {
     matches!(
         envelope.message,
-        Message::Replica(_, _, ReplicaRequest::Ownership(_))
+        Message::Replica(
+            _,
+            _,
+            ReplicaRequest::Ownership(_)
+                | ReplicaRequest::Permission(_)
+                | ReplicaRequest::Recall(_)
+        )
     )
 }
 

@@ -160,7 +160,12 @@ impl Cluster {
 
     /// Delivers only ownership messages, which lets a waiting exclusive write begin.
     pub(crate) fn grant_ownership(&mut self) {
-        let is_grant = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Done));
+        let is_grant = |e: &Envelope| {
+            matches!(
+                e.message,
+                Message::Reply(_, ReplicaReply::Done | ReplicaReply::Granted(_))
+            )
+        };
         self.deliver_all(|e| is_ownership_request(e) || is_grant(e));
     }
 

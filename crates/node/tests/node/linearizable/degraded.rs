@@ -1,4 +1,4 @@
-//! A degraded owner in a small region is replaced like a dead one, with and without consensus.
+//! A degraded owner in a small region is replaced like a dead one.
 
 use std::time::Duration;
 
@@ -25,18 +25,16 @@ fn cluster(regions: &[&str], n: u8, properties: PropertyChanges) -> (Cluster, us
 
 /// `run` lets time pass while the owner is degraded. Ten seconds later, conditional puts succeed.
 fn assert_replaced(regions: &[&str], n: u8, run: impl Fn(&mut Cluster, usize, Duration)) {
-    for properties in [with_kind, linearizable] {
-        let (mut c, owner) = cluster(regions, n, properties(BucketKind::MultiValue));
-        let other = regions.len() - 1;
-        c.submit(other, delete(KEY).on_condition(Condition::Present));
-        run(&mut c, owner, 10 * SECOND);
-        c.submit(other, delete(KEY));
-        run(&mut c, owner, 3 * SECOND);
-        let caller = c.submit(other, put(KEY, "new").on_condition(Condition::Absent));
-        run(&mut c, owner, 3 * SECOND);
-        let response = c.response_to(caller).map(Response::name);
-        assert_eq!(response, Some("Written"), "{:?}", c.response_to(caller));
-    }
+    let (mut c, owner) = cluster(regions, n, linearizable(BucketKind::MultiValue));
+    let other = regions.len() - 1;
+    c.submit(other, delete(KEY).on_condition(Condition::Present));
+    run(&mut c, owner, 10 * SECOND);
+    c.submit(other, delete(KEY));
+    run(&mut c, owner, 3 * SECOND);
+    let caller = c.submit(other, put(KEY, "new").on_condition(Condition::Absent));
+    run(&mut c, owner, 3 * SECOND);
+    let response = c.response_to(caller).map(Response::name);
+    assert_eq!(response, Some("Written"), "{:?}", c.response_to(caller));
 }
 
 fn hanging_syncs(c: &mut Cluster, owner: usize, time: Duration) {

@@ -105,19 +105,6 @@ fn a8_an_explanation_shows_the_effective_home_region() {
     assert_eq!(explained_home(&mut Cluster::of(3)), None);
 }
 
-#[test]
-fn a9_an_explanation_shows_the_quorum_of_a_second_home_region() {
-    for is_moving in [false, true] {
-        let (mut c, old, _) = with_owners();
-        if is_moving {
-            begin_alter(&mut c, &default_keyspace(), home_in_us());
-        }
-        let (_, explanation) = c.call_and_wait(old, insert("v").explained()).explained();
-        let home = "a majority in the remote home region".to_owned();
-        assert_eq!(explanation.needed.contains(&home), is_moving);
-    }
-}
-
 /// The write begins after the bootstrap of the new home. So only its own copies can get there.
 #[test]
 fn a9_no_second_writer_wins_at_the_new_owner() {
@@ -141,6 +128,25 @@ fn a9_no_second_writer_wins_at_the_new_owner() {
     c.run_for(SECOND);
     assert!(c.is_written(first));
     assert_matches!(c.rejection(second), Rejection::ConditionFailed(_));
+}
+
+/// The old home has not acknowledged the write, so its owner may have missed it.
+#[test]
+fn a9_a_write_needs_the_old_home_even_after_its_layout_has_retired() {
+    let (mut c, old, _) = with_owners();
+    let is_table = |e: &Envelope| {
+        e.to == old && matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_)))
+    };
+    let request = alteration(&c, &default_keyspace(), home_in_us());
+    c.submit(0, request);
+    c.run_without(10 * SECOND, is_table);
+    let caller = c.submit_within(old, 60_000, insert("v"));
+    c.settle_without(|e| is_table(e) || is_merge(e) && EU.contains(&e.to));
+    c.run_without(10 * SECOND, |e| is_merge(e) && EU.contains(&e.to));
+    assert_eq!(c.versions(old), (2, None));
+    assert_eq!(c.response_to(caller), None);
+    c.settle();
+    assert!(c.is_written(caller));
 }
 
 #[test]
@@ -177,12 +183,11 @@ fn a9_a_late_write_at_the_old_owner_reads_the_new_home() {
 }
 
 #[test]
-fn a9_a_late_write_at_the_old_owner_waits_for_the_new_home() {
+fn a9_a_late_write_at_the_old_owner_goes_to_the_new_home() {
     let (mut c, old, new) = with_owners();
     alter(&mut c, &default_keyspace(), home_in_us());
     let late = c.submit_as(old, as_forwarded(), insert("late"));
-    c.settle_without(is_replication);
-    assert_eq!(c.response_to(late), None);
+    assert_eq!(c.recipients(is_forwarded), [new]);
     c.settle();
     assert!(c.is_written(late));
     assert_matches!(
@@ -192,14 +197,12 @@ fn a9_a_late_write_at_the_old_owner_waits_for_the_new_home() {
 }
 
 #[test]
-fn a9_conditional_writes_continue_while_one_home_region_is_partitioned() {
+fn a9_conditional_writes_need_both_regions_while_the_home_moves() {
     for (away, at) in [(EU, 3), (US, 0)] {
         let mut c = two_regions();
         begin_alter(&mut c, &default_keyspace(), home_in_us());
         away.for_each(|node| c.disconnect(node));
-        c.store(at, insert("first"));
-        let rejection = c.rejected(at + 1, insert("second"));
-        assert_matches!(rejection, Rejection::ConditionFailed(_));
+        assert_matches!(c.rejected(at, insert("v")), Rejection::Unavailable { .. });
     }
 }
 

@@ -64,6 +64,8 @@ by_variant! {
     Ownership => "ownership";
     Stopping => "stopping";
     Consensus => "consensus";
+    Permission => "permission";
+    Recall => "recall";
 }
 
 by_variant! {

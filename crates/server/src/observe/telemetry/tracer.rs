@@ -346,7 +346,8 @@ fn request_name(request: &ReplicaRequest) -> &'static str {
         ReplicaRequest::Bucket(_) => "merge bucket",
         ReplicaRequest::Buckets(_) => "list buckets",
         ReplicaRequest::Status => "get status",
-        ReplicaRequest::Ownership(_) => "grant ownership",
+        ReplicaRequest::Ownership(_) | ReplicaRequest::Permission(_) => "grant ownership",
+        ReplicaRequest::Recall(_) => "return permission",
         ReplicaRequest::Stopping => "shutdown notice",
         ReplicaRequest::Consensus(message) => match message.phase {
             quorate_protocol::Phase::Prepare { .. } => "paxos prepare",

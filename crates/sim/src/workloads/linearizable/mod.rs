@@ -21,7 +21,8 @@ mod proposals;
 use std::collections::BTreeMap;
 
 use quorate_protocol::{
-    BucketId, BucketKind, Consistency, Message, PropertyChanges, ReplicaRequest, Request, Response,
+    BucketId, BucketKind, Consistency, Message, PropertyChanges, Quorum, ReplicaRequest, Request,
+    Response,
 };
 use rand::RngExt;
 
@@ -93,6 +94,12 @@ struct PendingRequest {
     attempts: u32,
     /// Whether the target node was restarting when the request was sent.
     met_restart: bool,
+}
+
+fn needs_one_replica(pending: &PendingRequest) -> bool {
+    let one = Some(Quorum::Count(1));
+    let options = pending.request.options();
+    options.is_some_and(|options| options.r == one || options.w == one)
 }
 
 /// The clients and the operator.
@@ -435,11 +442,18 @@ impl Workload for LinearizableWorkload {
         &mut self,
         world: &mut World,
         NodeResponse {
-            caller, response, ..
+            node,
+            caller,
+            response,
+            ..
         }: NodeResponse,
     ) {
         let Some(bucket) = self.creations.remove(&caller) else {
-            return self.on_return(world, caller, Some(response));
+            // A node that was reverted to before the bucket's creation does not know that it must
+            // ignore `r=1` and `w=1`. Such requests need no other machine, so R20 excludes them.
+            let is_excluded = world.reverted.is_running(node)
+                && self.pending.get(&caller).is_some_and(needs_one_replica);
+            return self.on_return(world, caller, (!is_excluded).then_some(response));
         };
         if matches!(response, Response::Bucket(_)) {
             self.missing.remove(&bucket);

@@ -46,6 +46,7 @@ fn missing(replicas: u32, responded: u32) -> Vec<RegionReplicas> {
         region: "ap".to_owned(),
         replicas,
         responded,
+        home_of: None,
     }]
 }
 
@@ -146,6 +147,7 @@ fn changes() -> PropertyChanges {
         ttl: Some(ExpirySpec::Ms(3_600_000)),
         sloppy: Some(true),
         local_conditions: Some(true),
+        non_atomic_multi: None,
         group_by: Some(text("/")),
         consistency: Some(Consistency::Linearizable),
         keyspace: Some(text("shop")),
@@ -188,6 +190,7 @@ fn described() -> BucketDescription {
         ttl_ms: Some(3_600_000),
         sloppy: true,
         local_conditions: true,
+        non_atomic_multi: None,
         group_by: Some(text("/")),
         consistency: Consistency::Eventual,
         keyspace: text("shop"),

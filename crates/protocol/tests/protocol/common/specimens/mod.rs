@@ -74,6 +74,7 @@ fn header() -> Header {
             is_operator: true,
         }],
         merges_tables: None,
+        permission: None,
         uses_response_memory: false,
     }
 }
@@ -111,6 +112,7 @@ fn entry() -> BucketEntry {
             ttl_ms: Some(3_600_000),
             sloppy: Some(true),
             local_conditions: true,
+            non_atomic_multi: None,
             group_by: Some(text("/")),
             consistency: Consistency::Linearizable,
             keyspace_name: Some(text("shop")),

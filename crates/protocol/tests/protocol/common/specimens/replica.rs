@@ -1,5 +1,7 @@
 //! Requests between replicas, and replies to them.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use quorate_protocol::*;
 use quorate_ring::{KeyspaceId, NodeId, Partition};
@@ -108,6 +110,8 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
             }),
         ),
         ("stopping", ReplicaRequest::Stopping),
+        ("permission", ReplicaRequest::Permission(claim(vnode))),
+        ("recall", ReplicaRequest::Recall(claim(vnode))),
     ];
     requests.extend(consensus::requests(vnode));
     let layouts = layouts::requests().into_iter();
@@ -117,6 +121,17 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
         maintenance.map(|(name, asked)| (name, ReplicaRequest::Maintenance(Box::new(asked)))),
     );
     requests
+}
+
+fn claim(vnode: VnodeId) -> OwnershipClaim {
+    OwnershipClaim {
+        ownership: OwnershipId {
+            vnode,
+            is_local: false,
+        },
+        ticket: 300,
+        claimant: NodeId(2),
+    }
 }
 
 /// A reply of each form, with a name, except for rejections.
@@ -208,6 +223,14 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
         ("same-record", ReplicaReply::SameRecord),
         ("not-passed-on", ReplicaReply::NotForwarded(vec![NodeId(5)])),
         ("done", ReplicaReply::Done),
+        (
+            "granted",
+            ReplicaReply::Granted(PermissionToken(NonZeroU64::MAX)),
+        ),
+        (
+            "revoked",
+            ReplicaReply::Revoked(PermissionToken(NonZeroU64::MIN)),
+        ),
     ];
     replies.extend(consensus::replies());
     let layouts = layouts::replies().into_iter();

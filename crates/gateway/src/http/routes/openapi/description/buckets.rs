@@ -62,6 +62,9 @@ struct BucketProperties {
     /// Whether write conditions are enforced per region instead of cluster-wide.
     #[schema(required = false)]
     local_conditions: bool,
+    /// Whether a Redis database accepts `MULTI` and `RENAME` across hash tags, without atomicity.
+    #[schema(required = false)]
+    non_atomic_multi: bool,
 }
 
 /// List buckets
