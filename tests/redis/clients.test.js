@@ -51,11 +51,11 @@ for (const RESP of [2, 3]) {
     });
 
     await t.test("pipelines, transactions and iterators", async () => {
-      const keys = Array.from({ length: 25 }, (_, number) => `${name}-${number}`);
+      const keys = Array.from({ length: 25 }, (_, number) => `{${name}}-${number}`);
       // Commands of the same moment are one pipeline.
       await Promise.all(keys.map((key) => client.set(key, key)));
       const found = new Set();
-      for await (const page of client.scanIterator({ MATCH: `${name}-*`, COUNT: 10 })) {
+      for await (const page of client.scanIterator({ MATCH: `{${name}}-*`, COUNT: 10 })) {
         for (const key of page) found.add(key);
       }
       assert.deepEqual([...found].sort(), keys.sort());

@@ -17,6 +17,12 @@ def url():
     return os.environ["REDIS_URL"].rstrip("/")
 
 
+@pytest.fixture(scope="session")
+def non_atomic_url(url):
+    """The address of the database that has `non_atomic_multi`."""
+    return f"{url}/3"
+
+
 @pytest.fixture
 def name():
     """The beginning of the keys of one test, so that it can run again on the same cluster."""

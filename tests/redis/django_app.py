@@ -44,9 +44,11 @@ def login(request, user):
 
 
 def me(request):
-    # Each visit also writes the session, as a shopping cart would.
+    if "user" not in request.session:
+        return HttpResponse("nobody")
+    # Each visit of a user also writes the session, as a shopping cart would.
     request.session["visits"] = request.session.get("visits", 0) + 1
-    return HttpResponse(request.session.get("user", "nobody"))
+    return HttpResponse(request.session["user"])
 
 
 def logout(request):

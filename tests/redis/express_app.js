@@ -6,23 +6,29 @@ import session from "express-session";
 import { RedisStore as LimitStore } from "rate-limit-redis";
 import { createClient } from "redis";
 
-const client = createClient({ url: process.env.REDIS_URL });
-// Without a listener, a lost connection ends the process.
-client.on("error", (error) => console.error(error.message));
-await client.connect();
+function connect(database) {
+  const client = createClient({ url: process.env.REDIS_URL, database });
+  // Without a listener, a lost connection ends the process.
+  client.on("error", (error) => console.error(error.message));
+  return client.connect();
+}
+
+const sessionClient = await connect(0);
+// This database has `local_conditions`, so that the limit also works in an isolated region.
+const limitClient = await connect(4);
 
 const app = express();
 app.set("trust proxy", 1);
 const limiter = rateLimit({
   windowMs: 2000,
   limit: 3,
-  store: new LimitStore({ sendCommand: (...args) => client.sendCommand(args) }),
+  store: new LimitStore({ sendCommand: (...args) => limitClient.sendCommand(args) }),
 });
 app.get("/limited", limiter, (_request, response) => response.send("welcome"));
 
 app.use(
   session({
-    store: new SessionStore({ client }),
+    store: new SessionStore({ client: sessionClient }),
     resave: false,
     saveUninitialized: false,
     secret: "for tests only",

@@ -14,7 +14,8 @@ app.wsgi_app = ProxyFix(app.wsgi_app)
 limiter = Limiter(
     get_remote_address,
     app=app,
-    storage_uri=os.environ["REDIS_URL"],
+    # This database has `local_conditions`, so that the limit also works in an isolated region.
+    storage_uri=f"{os.environ['REDIS_URL']}/4",
     strategy="fixed-window",
     headers_enabled=True,
 )

@@ -4,9 +4,16 @@ import os
 
 import pytest
 from differential.large import LargeCollections
-from differential.run import Run
+from differential.run import DATABASES, Run
 from differential.steps import Difference
 from nodes import Nodes
+
+
+def start(nodes):
+    """Starts the nodes, with databases that allow transactions across hash tags, as Valkey does."""
+    nodes.start_all()
+    for number in DATABASES:
+        nodes.run("bucket", "create", f"redis-{number}", "--kind=redis", "--non-atomic-multi=true")
 
 
 def test_random_commands_have_the_same_effect_as_in_valkey(start_valkey):
@@ -15,7 +22,7 @@ def test_random_commands_have_the_same_effect_as_in_valkey(start_valkey):
     seed = int(os.environ.get("RANDOM_SEED", 1))
     count = int(os.environ.get("RANDOM_COMMANDS", 10_000))
     with Nodes(os.environ["QUORATE_BINARY"]) as nodes:
-        nodes.start_all()
+        start(nodes)
         run = Run(nodes.redis_ports, valkey.port, seed)
         try:
             run.run(count)
@@ -28,7 +35,7 @@ def test_large_collections_behave_as_in_valkey(start_valkey):
     valkey = start_valkey()
     seed = int(os.environ.get("RANDOM_SEED", 1))
     with Nodes(os.environ["QUORATE_BINARY"]) as nodes:
-        nodes.start_all()
+        start(nodes)
         run = Run(nodes.redis_ports, valkey.port, seed)
         try:
             LargeCollections(run).compare()

@@ -63,6 +63,12 @@ class Guest:
 def test_users_stay_logged_in_and_limits_end(experiment, regions, sites):
     guests = [Guest(*(region[site] for region in sites)) for site in ["flask", "express"]]
     users, former_users = [], []
+    eu, us = sites  # The home region is eu.
+
+    def log_in_two_users(site, elsewhere):
+        for group in [users, former_users]:
+            group.append(User(site, elsewhere, f"user-{len(users) + len(former_users)}"))
+
     background = ThreadPoolExecutor(1)  # The sites are visited while a fault begins.
     for fault in [
         {},
@@ -71,13 +77,18 @@ def test_users_stay_logged_in_and_limits_end(experiment, regions, sites):
         {},
     ]:
         print("Experiment:", fault)
+        # Django creates a session with `SET NX`, which needs the home region. The users of an
+        # isolated region therefore log in before the fault, and one logs out during it.
+        isolated_site = us["django"] if "partitioned" in fault else None
+        if isolated_site:
+            log_in_two_users(isolated_site, eu["django"])
+            leaving = former_users[-1]
         change = background.submit(experiment, fault)
-        for here, there in [sites, reversed(sites)]:
+        for here, there in [(eu, us), (us, eu)]:
             for site in ["django", "express"]:
-                for group in [users, former_users]:
-                    name = f"user-{len(users) + len(former_users)}"
-                    group.append(User(here[site], there[site], name))
-                former_users[-1].log_out()
+                if here[site] != isolated_site:
+                    log_in_two_users(here[site], there[site])
+                    former_users[-1].log_out()
         end = time.monotonic() + WINDOW_S
         while time.monotonic() < end:
             for user in users:
@@ -86,6 +97,12 @@ def test_users_stay_logged_in_and_limits_end(experiment, regions, sites):
                 guest.ask()
             time.sleep(0.1)  # Other tests need the CPU.
         change.result()
+        if isolated_site:
+            login = Visitor(isolated_site).get("login/rejected")
+            assert login.status_code == 500
+            assert "NOREPLICAS" in login.text
+            assert leaving.name_at(isolated_site) == leaving.name
+            leaving.log_out()
         for user in former_users:
             assert user.name_at(user.site) == "nobody"
 

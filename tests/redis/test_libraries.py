@@ -1,6 +1,7 @@
 """Uses the frontend through libraries that need lists, sorted sets, or multi-key scripts."""
 
 import asyncio
+import os
 import queue
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -46,14 +47,34 @@ def job(word):
     runs.put(word)
 
 
-def test_apscheduler_runs_the_jobs_that_another_scheduler_has_stored(url, name):
-    def scheduler():
-        pool = redis.ConnectionPool.from_url(url)
-        store = RedisJobStore(0, f"{name}.jobs", f"{name}.run_times", connection_pool=pool)
-        defaults = {"misfire_grace_time": None}
-        return BackgroundScheduler(jobstores={"default": store}, job_defaults=defaults)
+def create_scheduler(url, prefix):
+    pool = redis.ConnectionPool.from_url(url)
+    store = RedisJobStore(0, f"{prefix}.jobs", f"{prefix}.run_times", connection_pool=pool)
+    defaults = {"misfire_grace_time": None}
+    return BackgroundScheduler(jobstores={"default": store}, job_defaults=defaults)
 
-    first, second = scheduler(), scheduler()
+
+@pytest.mark.skipif("NODES" not in os.environ, reason="Redis allows any keys in a transaction")
+def test_apscheduler_gets_crossslot_with_default_settings(url, name):
+    scheduler = create_scheduler(url, name)
+    scheduler.start(paused=True)
+    try:
+        with pytest.raises(redis.exceptions.ClusterCrossSlotError, match="--non-atomic-multi true"):
+            scheduler.add_job(job, "interval", ["later"], hours=1)
+    finally:
+        scheduler.shutdown()
+    with redis.Redis.from_url(url) as client:
+        assert client.exists(f"{name}.jobs", f"{name}.run_times") == 0
+
+
+@pytest.mark.parametrize("remedy", ["non_atomic_multi", "hash tag"])
+def test_apscheduler_runs_the_jobs_of_another_scheduler(url, non_atomic_url, name, remedy):
+    # The first case may have left a run of its repeating job.
+    while not runs.empty():
+        runs.get()
+    location = (url, f"{{{name}}}") if remedy == "hash tag" else (non_atomic_url, name)
+    first = create_scheduler(*location)
+    second = create_scheduler(*location)
     first.start(paused=True)
     first.add_job(job, "interval", ["later"], id="later", hours=1)
     first.add_job(job, "interval", ["paused"], id="paused", seconds=0.1).pause()

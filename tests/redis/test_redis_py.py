@@ -80,11 +80,13 @@ def test_keys(client, name):
     assert client.unlink(*found) == 10
     client.hset(name, "a", "b")
     assert client.type(name) == b"hash"
-    assert client.rename(name, f"{name}-1") is True
+    renamed = f"{{{name}}}-1"
+    client.set(renamed, "x")
+    assert client.rename(name, renamed) is True
     assert client.type(name) == b"none"
-    assert client.hgetall(f"{name}-1") == {b"a": b"b"}
+    assert client.hgetall(renamed) == {b"a": b"b"}
     with pytest.raises(redis.ResponseError, match="^no such key$"):
-        client.rename(name, f"{name}-1")
+        client.rename(name, renamed)
 
 
 def test_a_database_of_its_own(url, name):
@@ -128,9 +130,10 @@ def test_bytes(client, name):
 
 
 def test_pipelines(client, name):
+    missing = f"{{{name}}}-none"
     for transaction in [False, True]:
         with client.pipeline(transaction=transaction) as pipeline:
-            pipeline.hset(name, "a", 1).expire(name, 100).hincrby(name, "a", 2).get(f"{name}-none")
+            pipeline.hset(name, "a", 1).expire(name, 100).hincrby(name, "a", 2).get(missing)
             assert pipeline.execute()[1:] == [True, 3, None]
         # An error of one command leaves the others as they are.
         with client.pipeline(transaction=transaction) as pipeline:
