@@ -167,6 +167,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | ReorderLists
         | ReportKeyspacePurgedEarly
         | ReuseAlteredSet
+        | SkipCallerQuorum
         | StoreIncomingDelta
         | TakeOldWrites => 4,
         CountUnrecoveredVotes
@@ -187,6 +188,8 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         HideRemovals => 27,
         HideResponseTimes => 28,
         CountInitialReplicas => 36,
+        ForgetRequests => 37,
+        GreetWithoutCommits => 38,
         SkipHintFlush => 40,
         ListOne => 41,
         IgnoresPromise => 42,
@@ -198,6 +201,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         IgnoreChecksum => 166,
         ServeTheDropped => 168,
         AdoptWithoutTombstones => 235,
+        AcceptRevokedTokens => 620,
         _ => return None,
     })
 }
