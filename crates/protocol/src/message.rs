@@ -115,8 +115,8 @@ pub enum ReplicaRequest {
     Maintenance(Box<MaintenanceRequest>),
     /// A message about layouts.
     Layout(Box<LayoutRequest>),
-    /// Like [`ReplicaRequest::Permission`], but the reply has no token. Linearizable buckets use it,
-    /// and all buckets at feature level 1.
+    /// Like [`ReplicaRequest::Permission`], but the reply has no token. Linearizable buckets use
+    /// it, and all buckets at feature level 1.
     Ownership(OwnershipId),
     /// Announces that the sender is shutting down. The receiver stops forwarding requests to the
     /// sender, and replies once all previously forwarded requests have completed.

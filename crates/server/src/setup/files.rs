@@ -392,8 +392,8 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
             "\n# Preferred region: one of {}. Requests fail over to the nearest region while it \
              is down.\n# By default, the client uses the region with the lowest round-trip \
              time, and the CLI uses\n# that of the first endpoint. QUORATE_REGION overrides \
-             this setting.\n{line}\n\n# Set to false to disable failover, as Redis locks and \
-             INCR require.\n# Requires `region`.\n#region_failover = false\n",
+             this setting.\n{line}\n\n# Set to false to disable failover, as locks with \
+             local_conditions require.\n# Requires `region`.\n#region_failover = false\n",
             regions.join(", ")
         ),
     };

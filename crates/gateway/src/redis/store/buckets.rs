@@ -71,9 +71,9 @@ impl Store {
         let bucket = self.caller.bucket();
         let message = format!(
             "{operation} is not confined to one hash tag, so it cannot be atomic; nothing was \
-             applied; give its keys a common hash tag such as the prefix '{{shop}}:', use a \
-             pipeline without MULTI, or give up atomicity with `quorate bucket update {bucket} \
-             --non-atomic-multi true`"
+             applied; give its keys a common hash tag such as the prefix '{{shop}}:', send \
+             separate commands without MULTI, or give up atomicity with `quorate bucket update \
+             {bucket} --non-atomic-multi true`"
         );
         Err(Error::CrossSlot(message.into()))
     }

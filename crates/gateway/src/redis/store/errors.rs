@@ -73,9 +73,10 @@ pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Err
             if let Some(name) = regions.iter().find_map(|it| it.home_of.as_ref()) =>
         {
             Some(format!(
-                "this command is decided in the home region; retry later, or let each region \
-                 decide for itself, so that two can give the same reply, with `quorate bucket \
-                 update {name} --local-conditions true --skip-unreachable-regions`"
+                "this command is decided in the home region; retry later or on another node; if \
+                 two regions may give the same reply, such as one lock to two holders, let each \
+                 decide for itself with `quorate bucket update {name} --local-conditions true \
+                 --skip-unreachable-regions`"
             ))
         }
         other => other.default_hint().map(str::to_owned),
