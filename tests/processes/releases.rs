@@ -131,7 +131,17 @@ impl<'a> Sample<'a> {
     /// Checks that a cluster has everything that the sample export contains.
     fn assert_has_export(&self, cluster: &Cluster, what: &str) {
         let export = fs::read(self.folder.join("export.ndjson")).expect("an export");
-        let expected = canonical(&export);
+        let mut expected = canonical(&export);
+        if what == "backup" {
+            // Before 0.4, every Redis database had this property. A restore does not keep it.
+            let lists = expected
+                .iter_mut()
+                .filter_map(|it| it.get_mut("properties"));
+            for properties in lists.filter(|it| it["kind"] == "redis") {
+                let properties = properties.as_object_mut().expect("an object");
+                properties.remove("local_conditions");
+            }
+        }
         let mut found = unexpired(exported(cluster, &expected));
         // A restore creates each bucket explicitly, which adds its properties to an export.
         let is_properties = |line: &Json| line.get("properties").is_some();
