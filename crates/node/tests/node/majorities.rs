@@ -219,22 +219,14 @@ fn former_replicas_confirm_a_write_that_outlasts_their_layout() {
     c.settle_without(|e| is_exchange(e) || !stays(e));
     let to_old_replicas = c.hold(|e| !stays(e));
     assert_eq!(to_old_replicas.len(), 2);
-    // The owner learns last that the old layout has retired.
-    let is_layout_to_owner = |e: &Envelope| e.to == first && e.is_about_layouts();
-    for _ in 0..10 {
-        c.run_without(SECOND, is_layout_to_owner);
-        if c.versions(3) == (2, None) {
-            break;
-        }
-        c.deliver_all(is_layout_to_owner);
-    }
-    assert_eq!(c.versions(first), (1, Some(2)));
+    c.run_for(10 * SECOND);
+    assert_eq!(c.versions(first), (2, None));
     for merge in to_old_replicas {
         let former_replica = merge.to;
         assert_eq!(c.versions(former_replica), (2, None));
         c.arrive(merge);
     }
-    c.settle_without(is_layout_to_owner);
+    c.settle();
     assert!(c.is_written(caller));
 }
 

@@ -79,7 +79,11 @@ impl Coordinator {
             return;
         };
         let relayed = write.relays.relayed_by(node).collect();
-        if !write.has_acknowledged(node) {
+        // A replica that has left with a retired layout still confirms its permission (rule R19).
+        let may_still_confirm = write.target.token_for(node).is_some()
+            && write.was_sent_to(node)
+            && cx.layouts.node(node).is_none();
+        if !write.has_acknowledged(node) && !may_still_confirm {
             self.mark_write_failed(id, node);
             self.request_hint(cx, id, node);
         }
