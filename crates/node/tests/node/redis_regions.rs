@@ -72,7 +72,7 @@ fn an_isolated_region_rejects_only_exclusive_commands() {
 }
 
 #[test]
-fn only_another_region_is_told_about_local_conditions() {
+fn only_errors_in_another_region_suggest_local_conditions() {
     let mut c = Cluster::for_redis(&EU_AND_US);
     (1..3).for_each(|at| c.disconnect(at));
     for (at, home_of) in [(0, None), (3, Some(BUCKET))] {

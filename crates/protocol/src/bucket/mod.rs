@@ -438,6 +438,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             restore: _,
             non_atomic_multi,
         } = bucket;
+        let is_redis = kind == BucketKind::Redis.name();
         BucketDocument {
             name,
             created: *created,
@@ -459,7 +460,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             max_siblings: bucket.has_siblings().then_some(*max_siblings),
             sloppy: *sloppy,
             local_conditions: *local_conditions,
-            non_atomic_multi: non_atomic_multi.filter(|_| kind == BucketKind::Redis.name()),
+            non_atomic_multi: if is_redis { *non_atomic_multi } else { None },
             closed: bucket.is_closed().then_some(true),
         }
     }
