@@ -195,7 +195,15 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     assert!(wait_until(BOUND, || {
         status().text().contains("failed to read backup key")
     }));
-    cluster.ok(&["backup", "create", "--to", &place]);
+    // Create the key with a backup to another place, which cannot conflict with a scheduled one.
+    let elsewhere = cluster.dir().join("elsewhere");
+    fs::create_dir(&elsewhere).expect("a new directory");
+    cluster.ok(&[
+        "backup",
+        "create",
+        "--to",
+        elsewhere.to_str().expect("text"),
+    ]);
     let began = Instant::now();
     let backups = || {
         let listed = cluster.cli(&["backup", "list", "--from", &place, "-o", "json"]);
