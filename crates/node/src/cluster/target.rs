@@ -28,7 +28,7 @@ pub(crate) struct KeyTarget {
 }
 
 /// The replicas whose permission a write owner had when a write began (rule R19).
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct PermissionSet {
     /// Whether the write needs a majority in this node's region, instead of the home region.
     pub(crate) is_local: bool,
@@ -38,6 +38,9 @@ pub(crate) struct PermissionSet {
     pub(crate) majority: QuorumSpec,
     /// The token of each permission. The owner's own has none, nor has any at feature level 1.
     pub(crate) tokens: SmallMap<NodeId, Option<PermissionToken>>,
+    /// Whether the replicas of later layouts copy the write from the owner. They need not have
+    /// given their permission then.
+    pub(crate) is_copied: bool,
 }
 
 /// The node that received a client's request, in another region than its coordinator.

@@ -48,6 +48,7 @@ impl Coordinator {
             let response = write.quorum_failure(QuorumFailure::Unreachable);
             return self.finish(cx, id, response);
         }
+        write.note_current_layout(cx.layouts.current().version());
         let Some(target) = cx.updated_target(&write.target) else {
             return;
         };

@@ -42,6 +42,9 @@ pub(crate) struct WriteRequirements {
     pub(crate) w: QuorumSpec,
     /// How many primaries must have the write.
     pub(crate) pw: QuorumSpec,
+    /// The primaries that must accept the tokens of an exclusive write: a majority in each layout
+    /// in which it began, even after that has retired, because another owner may know no later one.
+    pub(crate) fence: QuorumSpec,
     /// Whether fallbacks may replace primaries, except for `pw`.
     pub(crate) sloppy: bool,
     /// How many replicas must have synced the write to disk.
@@ -59,7 +62,7 @@ pub(crate) struct WriteRequirements {
 impl WriteRequirements {
     /// Whether this replica's acknowledgement counts towards any quorum.
     pub(crate) fn needs_ack_from(&self, node: NodeId) -> bool {
-        [&self.w, &self.pw, &self.dw]
+        [&self.w, &self.pw, &self.fence, &self.dw]
             .iter()
             .any(|quorum| quorum.counts_towards_quorum(node))
     }
@@ -141,24 +144,24 @@ impl<'a> QuorumRequirements<'a> {
         })
     }
 
-    /// The majorities of an exclusive write. It needs those of the layouts in which it began, even
-    /// after they have retired, because another owner may know no later one.
+    /// The majorities that an exclusive write needs in the layouts that are later than the write.
     ///
-    /// It has no permissions from the replicas of a later layout. It needs none while the previous
-    /// layout is live, because they copy the write from this node before they serve reads.
-    fn write_majority(&self) -> QuorumSpec {
+    /// It has no permissions from the replicas of a later layout. It needs none if they copy the
+    /// write from this node before they serve reads.
+    fn later_majorities(&self) -> QuorumSpec {
         let Some(permissions) = self.permissions else {
             return QuorumSpec::default();
         };
-        let mut all = permissions.majority.clone();
+        let mut all = QuorumSpec::default();
         let layouts = self.placement.writers(self.partition);
-        for (index, (replicas, version)) in layouts.zip(self.placement.versions()).enumerate() {
+        for (replicas, version) in layouts.zip(self.placement.versions()) {
             if permissions.layouts.contains(&version) {
                 continue;
             }
-            all = all.and(match index {
-                0 => self.permitted_majority(replicas),
-                _ => self.majority(replicas),
+            all = all.and(if permissions.is_copied {
+                self.majority(replicas)
+            } else {
+                self.permitted_majority(replicas)
             });
         }
         all
@@ -284,7 +287,11 @@ impl<'a> QuorumRequirements<'a> {
         let dw = self.write_quorum("dw", self.options.dw, self.defaults.dw, true)?;
         Ok(WriteRequirements {
             w,
-            pw: pw.and(self.write_majority()),
+            pw: pw.and(self.later_majorities()),
+            fence: self
+                .permissions
+                .map(|it| it.majority.clone())
+                .unwrap_or_default(),
             sloppy: self.sloppy(),
             durable: dw.needed() > 0,
             dw,

@@ -246,3 +246,26 @@ fn the_retry_of_a_decrement_that_has_lost_does_not_succeed() {
     let retry = c.rejected(first, take("a", true));
     assert_matches!(retry, Rejection::ConditionFailed(_));
 }
+
+#[test]
+fn new_replicas_confirm_a_write_that_began_before_their_layout() {
+    let mut c = Cluster::at_rest_with_spares(3, 2, no_maintenance());
+    let first = c.primaries(KEY)[0];
+    let caller = c.submit_within(first, 60_000, put(KEY, "v").on_condition(Condition::Absent));
+    c.settle_without(|e| is_exchange(e) || is_merge(e));
+    let to_old_replicas = c.hold(is_merge);
+    c.submit(first, layout_of(2, [first, 3, 4], &[]));
+    c.settle_without(|e| is_exchange(e) || is_merge(e));
+    let to_new_replicas = c.hold(is_merge);
+    assert_eq!(to_new_replicas.len(), 2);
+    for merge in to_old_replicas {
+        c.arrive(merge);
+    }
+    c.run_for(10 * SECOND);
+    assert_eq!(c.versions(first), (2, None));
+    for merge in to_new_replicas {
+        c.arrive(merge);
+    }
+    c.settle();
+    assert!(c.is_written(caller));
+}

@@ -248,6 +248,7 @@ impl Ownership {
             layouts: cx.layouts.live_versions(),
             majority: majority(cx, id).restricted_to(|node| tokens.contains_key(&node)),
             tokens,
+            is_copied: false,
         }));
         !std::mem::replace(&mut self.is_held, self.requested.is_empty())
     }

@@ -83,6 +83,9 @@ pub(crate) struct WriteState {
     /// Nodes that became replicas during this write, after an earlier role as a fallback or former
     /// replica. Their acknowledgements do not count. See [`WriteState::mark_promoted_replicas`].
     promoted: BTreeSet<NodeId>,
+    /// The `promoted` nodes that have acknowledged the write in either role. They have accepted its
+    /// token, even if they no longer store it.
+    confirmed: BTreeSet<NodeId>,
     /// Nodes that were contacted as replicas, and then stopped being replicas.
     left: BTreeSet<NodeId>,
 }
@@ -157,6 +160,7 @@ impl WriteState {
             relays: RelayAssignments::default(),
             resend_at: None,
             promoted: BTreeSet::new(),
+            confirmed: BTreeSet::new(),
             left: BTreeSet::new(),
         }
     }
@@ -260,6 +264,8 @@ impl WriteState {
         self.left.extend(former_replicas);
         for node in replicas {
             if self.fallbacks.remove(*node) | self.left.remove(node) {
+                self.confirmed
+                    .extend(self.has_acknowledged(*node).then_some(*node));
                 self.promoted.insert(*node);
                 self.acks.insert(*node, AckState::Failed);
                 self.contacted.remove(node);
@@ -294,6 +300,19 @@ impl WriteState {
                 record: needs_record.then(|| Arc::unwrap_or_clone(written.record)),
                 replies: written.replies,
             });
+        }
+    }
+
+    /// Records a layout change. While a layout in which an exclusive write began is still the
+    /// `current` one, no new replica has finished copying from this node.
+    pub(crate) fn note_current_layout(&mut self, current: u64) {
+        let keys = self.keys.iter_mut().map(|key| &mut key.target);
+        for target in keys.chain([&mut self.target]) {
+            if let Some(permissions) = &mut target.permissions
+                && permissions.layouts.contains(&current)
+            {
+                Arc::make_mut(permissions).is_copied = true;
+            }
         }
     }
 
@@ -366,6 +385,7 @@ impl WriteState {
     /// Records that a node has acknowledged the write.
     pub(crate) fn mark_acknowledged(&mut self, node: NodeId, synced: bool) {
         if self.promoted.contains(&node) {
+            self.confirmed.insert(node);
             return;
         }
         let ack = self.acks.entry(node).or_insert(AckState::Written);
@@ -410,6 +430,10 @@ impl WriteState {
             w
         };
         let pw = self.requirements.pw.quorum_state(has_acked, has_failed);
+        let fence = self.requirements.fence.quorum_state(
+            |n| self.has_accepted_token(n),
+            |n| has_failed(n) && !self.promoted.contains(&n),
+        );
         // An unsynced acknowledgement counts as a failure for `dw`, because the replica will not
         // report its sync later.
         let dw = self.fallbacks.quorum_state(
@@ -420,7 +444,11 @@ impl WriteState {
                 matches!(ack, Some(AckState::Written | AckState::Failed))
             },
         );
-        w.and(pw).and(dw).and(self.first_primary_state())
+        w.and(pw).and(fence).and(dw).and(self.first_primary_state())
+    }
+
+    fn has_accepted_token(&self, node: NodeId) -> bool {
+        self.has_acknowledged(node) || self.confirmed.contains(&node)
     }
 
     /// Whether a primary has acknowledged the write, if it needs one (rule R9). The coordinator is
@@ -488,6 +516,11 @@ impl WriteState {
         })
         .or_else(|| pw.shortfall(|n, _| has_acked(n)))
         .or_else(|| {
+            self.requirements
+                .fence
+                .shortfall(|n, _| self.has_accepted_token(n))
+        })
+        .or_else(|| {
             dw.shortfall(|n, regional| {
                 has_synced(n)
                     || self
@@ -553,6 +586,7 @@ impl WriteState {
             .requirements
             .pw
             .needed()
+            .max(self.requirements.fence.needed())
             .max(u32::from(!self.has_only_plain_puts));
         let (needed, responded) = if stored >= w && primaries < pw {
             (pw, primaries)
