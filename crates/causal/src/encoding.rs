@@ -5,9 +5,12 @@
 //! a write. Its range also covers the preceding counters that belong to other keys, so that
 //! tombstones coalesce into intervals. A record consists of these parts, in this order:
 //!
-//! - the format (1 byte), whose highest bit is set if the record is self-contained
+//! - the format (1 byte), whose highest bit is set if the record is self-contained, and whose next
+//!   bit is set if any sibling has a write time
 //! - the number of siblings
 //! - for each sibling, its dot with its range and the length of its payload
+//! - with the second bit, the write time of each sibling: 0 if it has none, and otherwise 1 plus
+//!   the difference from the previous write time, in zigzag encoding
 //! - the tombstones
 //! - all payloads, in the order of the siblings
 //!
@@ -32,7 +35,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::expiry::ExpiryTable;
+use crate::expiry::{ExpiryTable, WRITTEN_MS_MAX};
 use crate::record::NO_DATA;
 use crate::{
     Actor, Digest, Dot, DotRange, DotSet, Expiry, ExpiryTime, IntervalSet, Record, Sibling,
@@ -64,6 +67,8 @@ const MANY_WITH_EXPIRIES: u8 = 4;
 const MANY_VALUES: usize = 16;
 /// The bit of the first byte that is set if the record is self-contained.
 const SELF_CONTAINED: u8 = 0x80;
+/// The bit of the first byte that is set if any sibling has a write time.
+const WRITE_TIMES: u8 = 0x40;
 
 impl Record {
     /// Encodes the record.
@@ -91,6 +96,10 @@ impl Record {
                     put_expiry(&mut out, sibling);
                 }
             }
+        }
+        if self.live().iter().any(|s| s.expiry.written_ms > 0) {
+            out[0] |= WRITE_TIMES;
+            put_write_times(&mut out, self.live());
         }
         if self.is_self_contained() {
             out[0] |= SELF_CONTAINED;
@@ -142,9 +151,8 @@ impl Record {
         let headers = Reader::new(bytes).headers()?;
         let expiries = ExpiryTable::new(headers.iter().filter(|h| h.len == 0).map(|h| &h.expiry));
         let is_expired = |header: &SiblingHeader| {
-            let name = header.expiry.value_name(header.len == 0);
-            header.len == NO_DATA.len() as u64
-                || expiries.get(name).at_ms().is_some_and(|end| end <= at_ms)
+            let end_ms = expiries.deadline_ms(&header.expiry, header.len == 0);
+            header.len == NO_DATA.len() as u64 || end_ms.is_some_and(|end| end <= at_ms)
         };
         let visible = headers.iter().filter(|h| at_ms == 0 || !is_expired(h));
         Ok(Digest::from_dots(visible.map(|h| (h.range.dot, &h.expiry))))
@@ -333,6 +341,20 @@ fn put_run_length_headers(out: &mut BytesMut, live: &[Sibling], has_expiries: bo
     }
 }
 
+fn put_write_times(out: &mut BytesMut, live: &[Sibling]) {
+    let mut previous = 0;
+    for sibling in live {
+        let written_ms = sibling.expiry.written_ms as i64;
+        if written_ms == 0 {
+            put_varint(out, 0);
+            continue;
+        }
+        let difference = written_ms - previous;
+        put_varint(out, 1 + ((difference << 1) ^ (difference >> 63)) as u64);
+        previous = written_ms;
+    }
+}
+
 fn put_intervals(out: &mut BytesMut, intervals: &IntervalSet) {
     put_varint(out, intervals.len() as u64);
     let mut previous = 0;
@@ -469,13 +491,14 @@ impl<'a> Reader<'a> {
 
     /// Reads the format of a record.
     fn format(&mut self) -> Result<u8, DecodeError> {
-        Ok(self.byte()? & !SELF_CONTAINED)
+        Ok(self.byte()? & !(SELF_CONTAINED | WRITE_TIMES))
     }
 
     fn headers(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
+        let has_write_times = self.rest.first().is_some_and(|b| b & WRITE_TIMES != 0);
         let format = self.format()?;
         let has_expiries = matches!(format, WITH_EXPIRIES | MANY_WITH_EXPIRIES);
-        let headers = match format {
+        let mut headers = match format {
             PLAIN | WITH_EXPIRIES => self.read_plain_headers(has_expiries)?,
             MANY | MANY_WITH_EXPIRIES => self.read_run_length_headers(has_expiries)?,
             format => return Err(DecodeError::Format(format)),
@@ -485,7 +508,29 @@ impl<'a> Reader<'a> {
                 "missing expiry times in an expiring record",
             ));
         }
+        if has_write_times {
+            self.read_write_times(&mut headers)?;
+        }
         Ok(headers)
+    }
+
+    fn read_write_times(&mut self, headers: &mut [SiblingHeader]) -> Result<(), DecodeError> {
+        let mut previous = 0u64;
+        for header in headers {
+            let Some(zigzag) = self.varint()?.checked_sub(1) else {
+                continue;
+            };
+            let difference = (zigzag >> 1) as i64 ^ -((zigzag & 1) as i64);
+            previous = previous
+                .checked_add_signed(difference)
+                .filter(|written_ms| (1..=WRITTEN_MS_MAX).contains(written_ms))
+                .ok_or(DecodeError::NotCanonical("write time out of range"))?;
+            header.expiry.written_ms = previous;
+        }
+        if previous == 0 {
+            return Err(DecodeError::NotCanonical("missing write times"));
+        }
+        Ok(())
     }
 
     fn read_plain_headers(

@@ -2,6 +2,10 @@
 //!
 //! The register is a pair of the number of times the TTL was shortened and the deadline. The
 //! greater pair wins.
+//!
+//! The expiry time of a CRDT covers each item that is written before the deadline, even if the
+//! writer does not know about it. A later item starts a new value. Items store their write time for
+//! this decision.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +16,9 @@ const SHORTENING_MIN_MS: u64 = 100;
 
 /// The deadline of a value that does not expire.
 const NEVER: u64 = u64::MAX;
+
+/// The greatest write time. The difference of two write times then fits into an `i64`.
+pub(crate) const WRITTEN_MS_MAX: u64 = 1 << 61;
 
 /// The expiry time of a value. The greater of two concurrent changes wins.
 ///
@@ -108,6 +115,8 @@ pub struct Expiry {
     /// For a sibling that stores a CRDT's expiry time: when the CRDT first got a TTL, in
     /// milliseconds since the Unix epoch. 0 for other siblings.
     pub(crate) since_ms: u64,
+    /// See [`Expiry::written_ms`].
+    pub(crate) written_ms: u64,
 }
 
 impl Expiry {
@@ -136,7 +145,47 @@ impl Expiry {
             time,
             name,
             since_ms,
+            written_ms: 0,
         }
+    }
+
+    /// Returns this metadata with a [write time](Expiry::written_ms).
+    #[must_use]
+    pub fn written_at(self, written_ms: u64) -> Self {
+        Expiry {
+            written_ms: written_ms.min(WRITTEN_MS_MAX),
+            ..self
+        }
+    }
+
+    /// Returns this metadata for the same item in the CRDT whose incarnation id is `name`.
+    #[must_use]
+    pub fn moved_to(self, name: ExpiryTime) -> Self {
+        Expiry { time: name, ..self }
+    }
+
+    /// When a CRDT item was written, in milliseconds since the Unix epoch. 0 if that is not stored,
+    /// in which case the item counts as older than any delete or deadline.
+    ///
+    /// For a sibling that stores an expiry time, all items written before this time are covered,
+    /// even if the deadline is earlier. Their writer's clock was ahead.
+    #[must_use]
+    pub fn written_ms(&self) -> u64 {
+        self.written_ms
+    }
+
+    /// Whether this stored expiry time applies to an item with this write time.
+    fn covers(&self, written_ms: u64) -> bool {
+        written_ms == 0 || written_ms < self.time.end_ms.max(self.written_ms)
+    }
+
+    /// Whether this stored expiry time also applies to an item that was written at `written_ms`
+    /// without any TTL. That is so if a client has set the deadline for the value as a whole, and
+    /// not only for the case that the value is new.
+    #[must_use]
+    pub fn covers_item_without_ttl(&self, written_ms: u64) -> bool {
+        let is_set = self.time.shortened > 0 && self.at_ms().is_some();
+        is_set && written_ms > 0 && self.covers(written_ms)
     }
 
     /// When the expiry time of a CRDT was first set, in milliseconds since the Unix epoch.
@@ -169,7 +218,7 @@ impl Expiry {
     /// Whether the value has, or ever had, an expiry time.
     #[must_use]
     pub fn ever_had_ttl(&self) -> bool {
-        *self != Expiry::default()
+        self.written_at(0) != Expiry::default()
     }
 
     /// Whether the deadline has passed at time `at_ms`.
@@ -187,6 +236,7 @@ impl Expiry {
     pub(crate) fn merge(&mut self, other: &Expiry) -> bool {
         let before = *self;
         self.time = self.time.max(other.time);
+        self.written_ms = self.written_ms.max(other.written_ms);
         // Correct replicas agree on `name` and `since_ms`, so taking the maximum normally changes
         // nothing.
         self.name = self.name.max(other.name);
@@ -198,24 +248,34 @@ impl Expiry {
 /// An index of the CRDT expiry times in one record, so that a single pass over the record finds
 /// each item's deadline.
 pub(crate) struct ExpiryTable {
-    /// The expiry time of each CRDT, keyed by incarnation id. Of several concurrent expiry times,
-    /// the greatest wins.
-    by_name: BTreeMap<ExpiryTime, ExpiryTime>,
+    /// The expiry time of each CRDT, keyed by incarnation id. Concurrent ones are merged.
+    by_name: BTreeMap<ExpiryTime, Expiry>,
 }
 
 impl ExpiryTable {
     pub(crate) fn new<'a>(all: impl Iterator<Item = &'a Expiry>) -> Self {
-        let mut by_name: BTreeMap<ExpiryTime, ExpiryTime> = BTreeMap::new();
+        let mut by_name: BTreeMap<ExpiryTime, Expiry> = BTreeMap::new();
         for expiry in all {
-            let known = by_name.entry(expiry.name).or_insert(expiry.time);
-            *known = expiry.time.max(*known);
+            by_name.entry(expiry.name).or_insert(*expiry).merge(expiry);
         }
         ExpiryTable { by_name }
     }
 
-    /// Returns the expiry time of the CRDT whose incarnation id is `name`. If the table has no
-    /// entry, the result is the id itself, which is the CRDT's first expiry time.
-    pub(crate) fn get(&self, name: ExpiryTime) -> ExpiryTime {
-        self.by_name.get(&name).copied().unwrap_or(name)
+    /// Returns the deadline of a sibling. `is_expiry` is true if it stores a CRDT's expiry time.
+    ///
+    /// If no stored expiry time covers an item, its incarnation id applies, which is the CRDT's
+    /// first expiry time.
+    pub(crate) fn deadline_ms(&self, expiry: &Expiry, is_expiry: bool) -> Option<u64> {
+        let name = expiry.value_name(is_expiry);
+        match self.by_name.get(&name) {
+            Some(stored) if is_expiry || stored.covers(expiry.written_ms) => stored.at_ms(),
+            None if name == ExpiryTime::default() => self
+                .by_name
+                .values()
+                .filter(|stored| stored.covers_item_without_ttl(expiry.written_ms))
+                .filter_map(Expiry::at_ms)
+                .min(),
+            _ => name.at_ms(),
+        }
     }
 }

@@ -533,7 +533,7 @@ impl Record {
         let expiries = ExpiryTable::new(self.expiries().map(|s| &s.expiry));
         self.live
             .iter()
-            .map(move |s| (s, expiries.get(s.value_name()).at_ms()))
+            .map(move |s| (s, expiries.deadline_ms(&s.expiry, s.is_expiry())))
     }
 
     /// The dots, with their ranges, of the values that have expired at time `at_ms`, in

@@ -73,6 +73,29 @@ fn the_encoding_of_record_format_1_does_not_change() {
 }
 
 #[test]
+fn the_encoding_of_write_times_does_not_change() {
+    let item = |counter, written_ms| Sibling {
+        range: DotRange::single(dot(1, counter)),
+        payload: Bytes::from_static(b"v"),
+        expiry: Expiry::default().written_at(written_ms),
+    };
+    let record = Record::from_parts(vec![item(1, 50), item(2, 0), item(3, 47)], DotSet::new());
+    let actor = "00000000000000000000000000000001";
+    let headers = format!("4103{actor}010001{actor}020001{actor}030001");
+    let with_times = |times: &str| bytes(&format!("{headers}{times}00767676"));
+    // 50 after zero; none; 3 earlier.
+    assert_eq!(hex(&record.encode()), hex(&with_times("650006")));
+    assert_eq!(Record::decode(&with_times("650006")).unwrap(), record);
+    for (times, why) in [
+        ("000000", "missing write times"),
+        ("030006", "write time out of range"),
+    ] {
+        let error = Record::decode(&with_times(times)).unwrap_err();
+        assert_eq!(error, DecodeError::NotCanonical(why));
+    }
+}
+
+#[test]
 fn the_encoding_of_an_empty_record_does_not_change() {
     assert_eq!(hex(&Record::new().encode()), "010000");
     assert_eq!(Record::decode(&bytes("010000")).unwrap(), Record::new());
