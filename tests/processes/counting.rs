@@ -119,3 +119,30 @@ fn increments_count_once_each_despite_faults() {
         }
     }
 }
+
+/// A context has some bytes for each total, so its length shows whether totals were added.
+#[test]
+#[ignore = "slow"]
+fn rolling_restarts_do_not_enlarge_a_counter() {
+    let mut cluster = Cluster::start(3);
+    cluster.ok(&["bucket", "create", "hits", "--kind", "counter"]);
+    let mut context_bytes = Vec::new();
+    for round in 1..=3 {
+        for node in 1..=3 {
+            cluster.stop_node(node, Duration::from_secs(30));
+            cluster.start_node(node);
+            cluster.await_all();
+            let request = http().post(format!("{}?w=all", url(&cluster, node, 0)));
+            let response = request
+                .content_type("application/json")
+                .send(r#"{"increment": 1}"#);
+            assert_eq!(response.expect("a response").status(), 204);
+        }
+        let mut response = http().get(url(&cluster, 1, 0)).call().expect("a response");
+        let text = response.body_mut().read_to_string().expect("a document");
+        let shown: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        assert_eq!(shown["value"], 3 * round);
+        context_bytes.push(shown["context"].as_str().expect("a context").len());
+    }
+    assert_eq!(context_bytes, [context_bytes[0]; 3]);
+}

@@ -117,10 +117,11 @@ fn coordinator_imports_follow_the_layers() {
 #[test]
 fn context_imports_follow_the_layers() {
     let layers = &[
-        "freshness",
+        "freshness runs",
         "NodeContext Peer Waiter",
         "backlog lag_probe reconcile stream_page timeouts tombstone_count",
         "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler",
+        "stability succession",
         "consensus pending_requests records reverts",
         "commit_reports lifecycle",
     ];
@@ -209,10 +210,11 @@ fn crdt_imports_follow_the_layers() {
     );
     let base = &[
         "wire",
-        "expiry field format op_id retention timestamp totals",
+        "expiry field format op_id retention sync timestamp totals",
         "context operation",
         "value write",
-        "difference index properties shared_expiry",
+        "difference properties shared_expiry",
+        "index",
         "rules",
         "lazy_index whole",
     ];
@@ -221,7 +223,7 @@ fn crdt_imports_follow_the_layers() {
         "chunk targets",
         "counter item",
         "trim view",
-        "increment limits obsolete",
+        "increment late limits obsolete",
         "change visible",
         "expiry",
         "apply",
@@ -231,9 +233,11 @@ fn crdt_imports_follow_the_layers() {
     let redis = &[
         "epoch key_name version",
         "item",
-        "cell",
+        "cell visibility",
         "state",
-        "no_data writer",
+        "no_data resets",
+        "prune",
+        "writer",
         "execute",
         "index",
     ];

@@ -201,8 +201,8 @@ macro_rules! idempotency_options {
         /// retries. Requires an operation that increments a counter.
         ///
         /// Also call [`as_retry`](Self::as_retry) if the id may have been sent before, for example
-        /// before a restart. That is safe on a first attempt too. A counter remembers an id for two
-        /// minutes, or for a day with `as_retry`, and stores up to 4 MiB of ids.
+        /// before a restart. That is safe on a first attempt too. A counter remembers an id for a
+        /// day, but a UUIDv7 without `as_retry` only for two minutes. It stores up to 4 MiB of ids.
         #[doc(alias = "idempotency_key")]
         pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
             self.builder.set_op_id(op_id.into());

@@ -38,7 +38,9 @@
 //!         is_conditional: false,
 //!         clock: &DotSet::new(),
 //!         marks_absent: false,
-//!         sync_state: quorate_crdt::SyncState::All,
+//!         sync_state: quorate_crdt::SyncState::SYNCED,
+//!         stores_write_times: true,
+//!         actor: Some(Actor(7)),
 //!         now_ms,
 //!         random: 0,
 //!         not_before_ms: 0,
@@ -59,8 +61,8 @@
 //!
 //! *Writes.* The vnode that creates the dots executes a [`Write`]: [`ValueSemantics::change`] takes
 //! that vnode's record and returns a delta. The vnode merges this delta and sends it to the
-//! other replicas. `change` calls the closure `next_dot` once for each new live value, after all
-//! checks that could reject the write.
+//! other replicas. `change` calls the closure `next_dot` once for each new live value. If it fails,
+//! the vnode takes these dots back.
 //!
 //! If [`Write::needs_read`], the coordinator first reads the whole records of a read quorum and
 //! passes them in [`WriteContext::read`]. The change then includes the tombstones of these records.
@@ -97,6 +99,8 @@ pub mod lww;
 mod multi_value;
 pub mod redis;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use quorate_causal::{Digest, DotSet, Record, Sibling};
 
@@ -109,18 +113,19 @@ use base::format::Format;
 pub use base::index::CollectionIndex;
 pub use base::lazy_index::LazyIndex;
 pub use base::op_id::{
-    OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, RETRY_MS,
+    LONG_RETENTION_MS, OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_MS, RETRY_MS,
 };
 pub use base::operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
 pub use base::properties::KindProperties;
 pub use base::retention::DEFERRED_RETENTION_MS;
 pub use base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
+pub use base::sync::SyncState;
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
 pub use base::totals::TOTALS_BYTES_MAX;
 pub use base::value::Value;
 pub use base::write::{
-    Action, Change, Limits, NewValue, NextDot, Omission, OperationBatch, SyncState, Write,
-    WriteContext, WriteError,
+    Action, Change, Limits, NewValue, NextDot, Omission, OperationBatch, Write, WriteContext,
+    WriteError,
 };
 pub use datatypes::{duplicate_bytes, has_ttl};
 pub use grouping::KeyGrouping;
@@ -314,4 +319,29 @@ pub fn reapply_data_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
 #[must_use]
 pub fn hides_others(record: &Record) -> bool {
     record_format(record).hides_others(record)
+}
+
+/// Returns the dots of the values that have expired at `at_ms`, and that no read needs any more.
+/// That excludes the baselines that are subtracted from counter totals, and their expiry times.
+#[must_use]
+pub fn deletable_dots(record: &Record, at_ms: u64) -> DotSet {
+    let mut expired: DotSet = record.expired(at_ms).map(|range| range.dot).collect();
+    if expired.is_empty() {
+        return expired;
+    }
+    let baselines = record_format(record).baseline_dots(record, at_ms);
+    if baselines.is_empty() {
+        return expired;
+    }
+    let deadlines: BTreeSet<Option<u64>> = record
+        .live_with_deadlines()
+        .filter(|(sibling, _)| baselines.contains(sibling.range.dot))
+        .map(|(_, end_ms)| end_ms)
+        .collect();
+    let expiries = record
+        .live_with_deadlines()
+        .filter(|(sibling, end_ms)| sibling.is_expiry() && deadlines.contains(end_ms));
+    expired.subtract(&expiries.map(|(sibling, _)| sibling.range.dot).collect());
+    expired.subtract(&baselines);
+    expired
 }

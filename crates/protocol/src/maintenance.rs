@@ -306,6 +306,9 @@ pub enum MaintenanceReply {
         commit: u64,
         /// The replying node's clock, in milliseconds since the Unix epoch. 0 if unknown.
         clock_ms: u64,
+        /// The run of the sender that reported directly before its current one, if the replying
+        /// node has been running since. It lets a restarted node resume its actor ids.
+        previous_run: Option<u128>,
     },
     /// The root hash of the vnode's Merkle tree and, if requested, the dots that the vnode has seen
     /// and its acceptor state.

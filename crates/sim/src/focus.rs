@@ -52,6 +52,12 @@ pub enum TargetScenario {
     Duplicates,
     /// A replica adds to a counter, set or map whose first TTL it has missed (rule R16).
     MissedFirstTtls,
+    /// One region deletes values or lets them expire, and another adds to them (rules R7 and R16).
+    Survivors,
+    /// Counters stay busy while a node is cut off for 50 hours (rule R7).
+    Weekend,
+    /// Nodes restart cleanly under load, and one starts twice from the same disk (rule R1).
+    Successions,
 }
 
 impl TargetScenario {
@@ -110,6 +116,9 @@ impl TargetScenario {
             | TargetScenario::LatePuts
             | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
+            | TargetScenario::Survivors
+            | TargetScenario::Weekend
+            | TargetScenario::Successions
             | TargetScenario::MissedFirstTtls => FaultModel::none(),
             // Lose merges, so that a write often misses the previous one, and timestamps decide.
             TargetScenario::WrongClock => FaultModel {
@@ -186,6 +195,9 @@ impl TargetScenario {
             | TargetScenario::LatePuts
             | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
+            | TargetScenario::Survivors
+            | TargetScenario::Weekend
+            | TargetScenario::Successions
             | TargetScenario::MissedFirstTtls
             | TargetScenario::UnconfirmedClock
             | TargetScenario::WrongClock => OperationMix::default(),
@@ -195,6 +207,18 @@ impl TargetScenario {
                 ..plain(4, 400, 200)
             },
         }
+    }
+
+    /// Whether the clients follow a fixed script, in which no request may fail.
+    pub(crate) fn is_scripted(self) -> bool {
+        matches!(
+            self,
+            TargetScenario::Duplicates
+                | TargetScenario::MissedFirstTtls
+                | TargetScenario::Survivors
+                | TargetScenario::Weekend
+                | TargetScenario::Successions
+        )
     }
 
     /// Whether one machine's clock is off by up to 30 minutes.

@@ -60,4 +60,10 @@ pub(crate) trait Format {
     fn hides_others(&self, _record: &Record) -> bool {
         false
     }
+
+    /// The items that must be retained at `now_ms` even if they have expired, because they are
+    /// subtracted from a counter total.
+    fn baseline_dots(&self, _record: &Record, _now_ms: u64) -> DotSet {
+        DotSet::new()
+    }
 }

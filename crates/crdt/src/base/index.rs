@@ -13,6 +13,8 @@ use bytes::Bytes;
 use quorate_causal::{Actor, Dot, DotSet, Record, RecordDiff, Sibling};
 use quorate_redis::{KeyCommand, Reply};
 
+use crate::base::expiry::has_expired;
+use crate::base::shared_expiry::latest_written_ms;
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Change, NextDot, Write, WriteContext};
 
@@ -70,6 +72,8 @@ pub(crate) struct ItemIndex<C> {
     by_name: BTreeSet<(Bytes, Dot)>,
     /// The items of each class, ordered by timestamp. Invariant: no class is empty.
     by_class: BTreeMap<C, BTreeSet<(Timestamp, Dot)>>,
+    /// An upper bound on the write times of the items.
+    written_ms: u64,
 }
 
 impl<C: ItemClass> ItemIndex<C> {
@@ -92,6 +96,7 @@ impl<C: ItemClass> ItemIndex<C> {
         Some(ItemIndex {
             by_name: names.into_iter().collect(),
             by_class: classes.collect(),
+            written_ms: latest_written_ms(record.live()),
         })
     }
 
@@ -109,6 +114,7 @@ impl<C: ItemClass> ItemIndex<C> {
                 self.by_class.remove(&keys.class);
             }
         }
+        self.written_ms = self.written_ms.max(latest_written_ms(diff.delta.live()));
         for dot in diff.delta.live().iter().map(|sibling| sibling.range.dot) {
             // Read the item's name from the record, not from the delta. The delta shares memory
             // with a network buffer, which the index would otherwise pin.
@@ -120,6 +126,12 @@ impl<C: ItemClass> ItemIndex<C> {
                 .insert((keys.timestamp, dot));
         }
         Some(())
+    }
+
+    /// Whether an item may have been written at or after a deadline. The deadline then treats the
+    /// items of a class differently, so a projection cannot represent them.
+    pub(crate) fn may_have_item_after(&self, end_ms: Option<u64>) -> bool {
+        has_expired(end_ms, self.written_ms)
     }
 
     /// Returns the dots of the items with exactly this name.

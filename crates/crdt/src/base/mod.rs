@@ -14,6 +14,7 @@ pub(crate) mod properties;
 pub(crate) mod retention;
 pub(crate) mod rules;
 pub(crate) mod shared_expiry;
+pub(crate) mod sync;
 pub(crate) mod timestamp;
 pub(crate) mod totals;
 pub(crate) mod value;

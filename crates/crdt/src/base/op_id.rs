@@ -5,13 +5,14 @@ use thiserror::Error;
 /// The retry window of an operation, measured from the creation of its id: one minute. An older
 /// operation is rejected if its id carries a timestamp.
 pub const RETRY_MS: u64 = 60_000;
-/// The minimum time for which a counter retains operation ids. It is twice [`RETRY_MS`], which
-/// tolerates a clock skew of [`RETRY_MS`].
+/// The minimum time for which a counter retains a UUIDv7. It is twice [`RETRY_MS`], which tolerates
+/// a clock skew of [`RETRY_MS`].
 pub const REMEMBERED_MS: u64 = 2 * RETRY_MS;
-/// The minimum retention of an operation id that the client marks as a retry: one day. The period
-/// is long because the first node that counted the operation may have crashed before replicating
-/// it. Retries are rare.
-pub const RETRIED_OP_ID_RETENTION_MS: u64 = 86_400_000;
+/// The minimum retention of any other id, and of one that the client marks as a retry: one day.
+///
+/// An id without a timestamp may be sent again at any time, for example by a message queue. The
+/// first attempt of a retry may have been counted by a node that crashed before replicating it.
+pub const LONG_RETENTION_MS: u64 = 86_400_000;
 /// Maximum length of an id's text in bytes.
 pub const OP_ID_BYTES_MAX: usize = 128;
 
@@ -59,6 +60,16 @@ impl OpId {
     #[must_use]
     pub fn made_ms(self) -> Option<u64> {
         self.made_ms
+    }
+
+    /// Returns the size of a key's ids above which this one is rejected, given the limit for all of
+    /// them. A quarter is reserved for UUIDv7 ids, which expire sooner.
+    #[must_use]
+    pub fn budget(self, id_bytes_max: usize) -> usize {
+        match self.made_ms {
+            Some(_) => id_bytes_max,
+            None => id_bytes_max - id_bytes_max / 4,
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Size limits for CRDT metadata, such as deferred removals and the delete markers of hash fields.
 //!
 //! This metadata only resolves conflicts with delayed updates. Because each write reads and
-//! rewrites all of it, a write keeps only the newest entries that fit into a [`RetentionBudget`].
+//! rewrites all of it, a write keeps only the newest entries that fit into a [`RetentionBudget`],
+//! and the entries that a replica [still needs](crate::base::sync).
 
 /// How long a deferred removal is kept if the removed item may still arrive from a non-replica,
 /// such as a fallback: at least one day, in milliseconds. An item that arrives later is
@@ -22,7 +23,14 @@ impl RetentionBudget {
         bytes: 0,
     };
 
-    /// The budget for removed fields of a Redis hash. Only the field names count toward the size.
+    /// The budget for expired values that a replica may have extended while it is out of contact.
+    pub(crate) const EXPIRED_VALUES: RetentionBudget = RetentionBudget {
+        items: 100,
+        bytes: 4 << 20,
+    };
+
+    /// The budget for removed fields of a Redis hash whose items have no write times. Only the
+    /// field names count toward the size.
     pub(crate) const REMOVED_FIELDS: RetentionBudget = RetentionBudget {
         items: 100,
         bytes: 16 << 10,

@@ -64,6 +64,15 @@ pub trait ValueSemantics: Debug + Sync {
         Ok(!self.visible_dots(record, now_ms)?.is_empty())
     }
 
+    /// Removes expired values from a record, because clients must not see them.
+    fn hide_expired(&self, record: &mut Record, now_ms: u64) {
+        if !self.properties().is_ordered_by_time {
+            record.hide_expired(now_ms);
+        } else if matches!(self.has_value(record, now_ms), Ok(false)) {
+            *record = Record::from_parts(Vec::new(), record.tombstones().clone());
+        }
+    }
+
     /// Whether the value is unchanged since a client read `context`. The default suits opaque
     /// values, and ignores removed siblings. Collections must compare all their items.
     fn is_unchanged(
@@ -132,15 +141,6 @@ pub trait ValueSemantics: Debug + Sync {
 
 /// Helper methods that all value kinds share, built on the trait's methods.
 impl dyn ValueSemantics {
-    /// Removes expired values from a record, because clients must not see them.
-    pub fn hide_expired(&self, record: &mut Record, now_ms: u64) {
-        if !self.properties().is_ordered_by_time {
-            record.hide_expired(now_ms);
-        } else if matches!(self.has_value(record, now_ms), Ok(false)) {
-            *record = Record::from_parts(Vec::new(), record.tombstones().clone());
-        }
-    }
-
     /// Whether a write is a no-op, given the result of its pre-read. A delete is a no-op if the key
     /// has no values or tombstones, and an expiry update if it would not change the expiry time.
     /// `are_equal` is true if all replicas returned the same record.

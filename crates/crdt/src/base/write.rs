@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotRange, DotSet, DotView, Record, Sibling};
+use quorate_causal::{Actor, DecodeError, Dot, DotRange, DotSet, DotView, Expiry, Record, Sibling};
 use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
@@ -15,6 +15,7 @@ use crate::base::expiry::ExpiryUpdate;
 use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
+use crate::base::sync::SyncState;
 use crate::base::totals::TOTALS_BYTES_MAX;
 
 /// A client's write to one key.
@@ -64,23 +65,6 @@ pub struct OperationBatch {
     pub expiry: Option<ExpiryUpdate>,
 }
 
-/// How many replicas the writing vnode is in sync with. This decides which expired operation ids it
-/// may drop. An out-of-sync replica may have counted a retry of the same operation, and without the
-/// id, that operation would count twice.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SyncState {
-    /// The vnode is partitioned or may have missed writes. It keeps expired operation ids, up to
-    /// their size budget.
-    Behind,
-    /// The vnode is in sync with a majority of its region. It drops the expired operation ids of
-    /// the counter totals that it increments.
-    Majority,
-    /// The vnode is in sync with all replicas. In addition to its own expired operation ids, it
-    /// drops those of other actors in the counters that it increments, and those of removed
-    /// counters.
-    All,
-}
-
 /// The writing vnode's view of the key.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteContext<'a> {
@@ -101,8 +85,14 @@ pub struct WriteContext<'a> {
     /// Whether a Redis `DEL` stores its delete marker even if the key has no local value. An older
     /// value from another region may still be in flight.
     pub marks_absent: bool,
-    /// Decides which expired operation ids the write may drop.
+    /// Decides which operation ids, removals and expired values the write may drop.
     pub sync_state: SyncState,
+    /// Whether new items store their [write time](Expiry::written_ms), which orders them against
+    /// concurrent deletes and deadlines. False at feature level 1, and if writes are never
+    /// concurrent.
+    pub stores_write_times: bool,
+    /// The actor id of the vnode's next dot, if it has chosen one.
+    pub actor: Option<Actor>,
     /// The wall-clock time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// A random number for value kinds that run commands. It distinguishes values that different
@@ -116,6 +106,44 @@ pub struct WriteContext<'a> {
 }
 
 impl<'a> WriteContext<'a> {
+    /// The write time of new items. 0 if they store none.
+    pub(crate) fn written_ms(self) -> u64 {
+        if self.stores_write_times {
+            self.now_ms
+        } else {
+            0
+        }
+    }
+
+    /// The expiry metadata of a new item without a TTL.
+    pub(crate) fn item_expiry(self) -> Expiry {
+        Expiry::default().written_at(self.written_ms())
+    }
+
+    /// Returns the ranges that an increment removes, given the earlier `versions` of its counter
+    /// total, oldest first.
+    ///
+    /// A replica that is out of contact may delete the value, or let it expire. So the version that
+    /// it is most likely to know stays as a *baseline*. Only the increments since then will remain.
+    pub(crate) fn replaced_versions<'s>(
+        self,
+        versions: impl Iterator<Item = &'s Sibling> + Clone,
+    ) -> impl Iterator<Item = DotRange> {
+        let sync_state = self.sync_state;
+        let candidates = versions.clone().filter(|version| {
+            self.stores_write_times && sync_state.precedes_outage(version.expiry.written_ms())
+        });
+        let baseline = candidates
+            .reduce(|older, newer| {
+                let is_known = sync_state.is_replicated(newer.expiry.written_ms());
+                if is_known { newer } else { older }
+            })
+            .map(|version| version.range);
+        versions
+            .map(|version| version.range)
+            .filter(move |range| Some(*range) != baseline)
+    }
+
     /// Returns the vnode's record merged with the result of the pre-read.
     pub(crate) fn merged(self) -> Cow<'a, Record> {
         let mut all = Cow::Borrowed(self.own);
@@ -153,7 +181,8 @@ pub struct Limits {
     /// Maximum size of a key's per-actor counter totals, their resets, and the ids of the
     /// duplicated operations that they include, in bytes. Above it, increments are rejected.
     pub totals_bytes_max: usize,
-    /// Maximum size of a key's other unexpired ids, in bytes. Above it, new ids are rejected.
+    /// Maximum size of a key's other unexpired ids, in bytes. Above it, new ids are rejected. See
+    /// also [`OpId::budget`].
     pub id_bytes_max: usize,
     /// The number of operation ids that are stored together in one chunk, at least 1. With larger
     /// chunks, an increment replicates more bytes. With smaller chunks, it scans more items.
@@ -254,11 +283,11 @@ impl Omission {
     }
 }
 
-/// Creates the next dot of a vnode for one key. It is called once for each new live value, and only
-/// after all checks that could reject the write.
+/// Creates the next dot of a vnode for one key. It is called once for each new live value. If the
+/// write fails, the caller takes the dots back.
 pub type NextDot<'a> = &'a mut dyn FnMut() -> DotRange;
 
-/// Why a write was rejected. Nothing was changed, and no dot was created.
+/// Why a write was rejected. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum WriteError {
     /// The operation does not match the value's type.
@@ -316,8 +345,8 @@ pub enum WriteError {
     },
     /// The unexpired operation ids exceed [`Limits::id_bytes_max`].
     #[error(
-        "too many recent operation ids: {size} bytes (limit {limit}), kept for two minutes, or a \
-         day if marked as retries; send fewer operations, and mark only repeats"
+        "too many recent operation ids: {size} bytes (limit {limit}); use UUIDv7 ids, which are \
+         kept for two minutes instead of a day, and mark only repeats as retries"
     )]
     TooManyIds {
         /// The size of the ids, in bytes.

@@ -1,10 +1,14 @@
 //! The entry point of the delta mutator, for values with and without a TTL.
 
+use quorate_causal::Record;
+
 use crate::base::context::CausalContext;
+use crate::base::expiry::ExpiryUpdate;
 use crate::base::field::Kind;
 use crate::base::write::{Change, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
 use crate::datatypes::expiry;
+use crate::datatypes::late::detach_late_items;
 
 /// Computes the delta of operations on a counter, set or map.
 pub(super) fn apply(
@@ -17,7 +21,9 @@ pub(super) fn apply(
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
     let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.ever_had_ttl());
     let change = if has_expiry {
-        expiry::change_with_ttl(kind, operations, context, inputs, next_dot)
+        without_late_items(inputs, next_dot, |inputs, next_dot| {
+            expiry::change_with_ttl(kind, operations, context, inputs, next_dot)
+        })
     } else {
         change_items(kind, operations, inputs, context, inputs.limits, next_dot)
     }?;
@@ -32,4 +38,42 @@ pub(super) fn apply(
     } else {
         change.into()
     })
+}
+
+/// Computes the delta of a write that only updates the expiry time.
+pub(super) fn apply_expiry(
+    kind: Kind,
+    new: ExpiryUpdate,
+    inputs: WriteContext<'_>,
+    next_dot: NextDot<'_>,
+) -> Result<Change, WriteError> {
+    let change = without_late_items(inputs, next_dot, |inputs, next_dot| {
+        expiry::expire(kind, new, inputs, next_dot)
+    });
+    change.map(Change::from)
+}
+
+/// Runs `write` on records whose [late items](super::late) are detached. Returns the delta of both
+/// steps.
+fn without_late_items(
+    inputs: WriteContext<'_>,
+    next_dot: NextDot<'_>,
+    write: impl FnOnce(WriteContext<'_>, NextDot<'_>) -> Result<Record, WriteError>,
+) -> Result<Record, WriteError> {
+    let detached = detach_late_items(&inputs.merged(), inputs.now_ms, next_dot);
+    if detached.is_empty() {
+        return write(inputs, next_dot);
+    }
+    let mut own = inputs.own.clone();
+    own.merge(&detached);
+    let mut read = inputs.read.clone();
+    read.merge(&detached);
+    let inputs = WriteContext {
+        own: &own,
+        read: &read,
+        ..inputs
+    };
+    let mut change = write(inputs, next_dot)?;
+    change.merge(&detached);
+    Ok(change)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{Dot, DotRange, DotSet, Record, Sibling};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
@@ -11,7 +11,7 @@ use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{DEPTH_MAX, Operation};
 use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::timestamp::Timestamp;
-use crate::base::write::{Limits, NextDot, OperationBatch, SyncState, WriteContext, WriteError};
+use crate::base::write::{Limits, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::increment::{Increment, build_increment_delta};
 use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
 use crate::datatypes::limits::{
@@ -78,7 +78,7 @@ impl<'a> WriteContext<'a> {
 pub(crate) fn change_items(
     kind: Kind,
     operations: &OperationBatch,
-    mut inputs: WriteContext<'_>,
+    inputs: WriteContext<'_>,
     context: Option<&CausalContext>,
     limits: Limits,
     next_dot: NextDot<'_>,
@@ -105,34 +105,29 @@ pub(crate) fn change_items(
     plan.remove_superseded(&view, &mut removed);
     let deferred = plan.remove_observed(inputs, &view, context, &mut removed)?;
     if let Some(deferred) = &deferred {
-        removed.join(&removals_over_budget(
-            &merged,
-            &view,
-            deferred,
-            |context| inputs.is_missing_observed_items(context),
-        )?);
+        let is_needed = |removal: &DeferredRemoval| {
+            inputs.is_missing_observed_items(&removal.context)
+                || removal.is_needed_by_replica(inputs.sync_state, now_ms)
+        };
+        removed.join(&removals_over_budget(&merged, &view, deferred, is_needed)?);
         // Drop the expired operation ids of removed counters here, because no later increment would
         // prune them.
-        if inputs.sync_state == SyncState::All {
-            removed.join(&expired_chunks(&view, now_ms)?);
-        }
+        removed.join(&expired_chunks(&view, inputs)?);
     }
     plan.check(&view, &removed, limits)?;
-    if operations.id.is_some() && !plan.counts.is_empty() {
-        let ids_fit = try_fit_operation_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
-        // If the operation ids still exceed their budget, force pruning by treating the vnode as in
-        // sync. Only pruning frees chunks that are pinned by a few long-lived ids.
-        if !ids_fit && inputs.sync_state == SyncState::Behind {
-            inputs.sync_state = SyncState::Majority;
+    let ids_fit = match operations.id {
+        Some(id) if !plan.counts.is_empty() => {
+            try_fit_operation_ids(&view, id.budget(limits.id_bytes_max), inputs, &mut removed)?
         }
-    }
+        _ => true,
+    };
 
     // After this point, the write can fail only if a chunk of operation ids is corrupt.
     let mut live = Vec::new();
     let item = |range: DotRange, payload: Bytes| Sibling {
         range,
         payload,
-        expiry: Expiry::default(),
+        expiry: inputs.item_expiry(),
     };
     for payload in std::mem::take(&mut plan.payloads) {
         live.push(item(next_dot(), payload));
@@ -148,11 +143,11 @@ pub(crate) fn change_items(
             ));
         }
     }
-    let mut delta = build_increment_delta(&plan.counts, operations, &view, inputs, next_dot)?;
+    let mut delta =
+        build_increment_delta(&plan.counts, operations, &view, inputs, ids_fit, next_dot)?;
     if let Some(deferred) = deferred {
         live.extend(counter_items_for_removal(&deferred, &view, &removed));
-        let deferred = ItemPayload::Deferred(Box::new(deferred));
-        live.push(item(next_dot(), ItemPath::root().payload(&deferred)));
+        live.push(deferred.into_sibling(next_dot()));
     }
     delta.merge(&Record::from_parts(live, removed));
     Ok(delta)
@@ -460,6 +455,7 @@ impl<'o> ChangePlan<'o> {
         }
         let targets = normalize_prefixes(std::mem::take(&mut self.removed));
         let mut removed_sums = Vec::new();
+        let mut earliest_ms = inputs.written_ms();
         let mut unmatched = context.cloned().unwrap_or_default();
         // Search the live items of both the local record and the pre-read. An item that only one of
         // them has removed may still be live on other replicas.
@@ -476,14 +472,13 @@ impl<'o> ChangePlan<'o> {
                 ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
                 ItemPayload::Total(total) => {
                     let (began, sum) = total.id_and_version(dot)?;
-                    let read = match context {
-                        Some(_) => unmatched.sums.remove(began),
-                        None => Some(sum),
-                    };
+                    unmatched.sums.remove(began);
+                    let read = context.map_or(Some(sum), |context| context.sums.get(began));
                     if let Some(read) = read
                         && covers(&targets, &sibling.payload)
                     {
                         removed_sums.push((began, read));
+                        earliest_ms = earliest_ms.min(sibling.expiry.written_ms());
                     }
                     read.is_some_and(|read| read.through >= sum.through)
                 }
@@ -503,7 +498,10 @@ impl<'o> ChangePlan<'o> {
         let mut needs_retention = !deferred_context.sums.is_empty();
         for (began, sum) in unmatched.sums.iter() {
             let counter = sum.through;
-            needs_retention |= !inputs.has_seen(Dot { counter, ..began });
+            if !inputs.has_seen(Dot { counter, ..began }) {
+                needs_retention = true;
+                earliest_ms = 0;
+            }
             deferred_context.sums.insert_if_newer(began, sum);
         }
         if !unmatched.dots.is_empty() {
@@ -537,8 +535,10 @@ impl<'o> ChangePlan<'o> {
                     deferred_context.sums.insert_if_newer(began, sum);
                 }
                 until_ms = until_ms.max(deferred.until_ms);
+                earliest_ms = earliest_ms.min(deferred.context.latest.ms);
             }
         }
+        deferred_context.latest.ms = earliest_ms;
         Ok(Some(DeferredRemoval {
             until_ms,
             targets,

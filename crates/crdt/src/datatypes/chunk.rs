@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, BytesMut};
 use quorate_causal::{DecodeError, Dot, Reader, put_varint};
 
+use crate::base::op_id::{LONG_RETENTION_MS, REMEMBERED_MS};
 use crate::base::wire::{put_i64, read_i64};
 
 const ID_BYTES: usize = size_of::<u64>();
@@ -19,8 +20,34 @@ pub(crate) struct IdempotencyRecord {
     /// The dot counter of the write that counted the operation.
     pub(crate) at: u64,
     pub(crate) amount: i64,
-    /// The entry is retained at least until this time, in milliseconds since the Unix epoch.
+    /// The entry is retained at least until this time, in milliseconds since the Unix epoch. It is
+    /// a whole second if, and only if, the entry is retained for a day.
     pub(crate) until_ms: u64,
+}
+
+impl IdempotencyRecord {
+    /// Returns the `until_ms` of an operation that is counted at `now_ms`.
+    pub(crate) fn retention_end_ms(is_long_lived: bool, now_ms: u64) -> u64 {
+        if is_long_lived {
+            return (now_ms + LONG_RETENTION_MS).next_multiple_of(1_000);
+        }
+        let until_ms = now_ms + REMEMBERED_MS;
+        until_ms + u64::from(until_ms.is_multiple_of(1_000))
+    }
+
+    /// Whether the id is retained for a day, because it is a retry or not a UUIDv7.
+    pub(crate) fn is_long_lived(&self) -> bool {
+        self.until_ms.is_multiple_of(1_000)
+    }
+
+    /// When the operation was counted, in milliseconds since the Unix epoch, to within a second.
+    pub(crate) fn counted_ms(&self) -> u64 {
+        self.until_ms.saturating_sub(if self.is_long_lived() {
+            LONG_RETENTION_MS
+        } else {
+            REMEMBERED_MS
+        })
+    }
 }
 
 /// A batch of idempotency records for one total, in ascending dot order. Never empty.

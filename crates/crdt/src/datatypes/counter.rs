@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{Actor, DecodeError, Dot, Sibling};
 
+use crate::base::op_id::RETRY_MS;
+use crate::base::sync::SyncState;
 use crate::base::totals::{ActorTotal, TotalVersion, TotalVersions};
 use crate::datatypes::chunk::{IdChunk, IdempotencyRecord, repeated_ids};
 
@@ -157,6 +159,7 @@ impl<'a> Counter<'a> {
     pub(crate) fn retained_operations(
         &self,
         agreed: bool,
+        sync_state: SyncState,
         now_ms: u64,
     ) -> Result<RetainedOperations, DecodeError> {
         let mut duplicates = BTreeMap::new();
@@ -171,7 +174,11 @@ impl<'a> Counter<'a> {
             };
             duplicates.extend(copies.into_keys().map(|dot| (dot, reason)));
         }
-        Ok(RetainedOperations { now_ms, duplicates })
+        Ok(RetainedOperations {
+            now_ms,
+            sync_state,
+            duplicates,
+        })
     }
 }
 
@@ -180,6 +187,9 @@ impl<'a> Counter<'a> {
 pub(crate) enum RetentionReason {
     /// The operation may still be retried, or another copy of it may still arrive.
     Recent,
+    /// The UUIDv7 has expired, but a replica that is out of contact may have counted it too. Such
+    /// an id may be evicted, newest first: most retries at another node happen as an outage begins.
+    Unsynced,
     /// The operation was counted more than once, and the value includes one of its copies.
     Duplicate,
     /// All copies of a duplicated operation were removed, but other replicas may not know that.
@@ -189,14 +199,11 @@ pub(crate) enum RetentionReason {
 /// The operations whose ids a counter must retain. See [`Counter::retained_operations`].
 pub(crate) struct RetainedOperations {
     now_ms: u64,
+    sync_state: SyncState,
     duplicates: BTreeMap<Dot, RetentionReason>,
 }
 
 impl RetainedOperations {
-    pub(crate) fn contains(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
-        entry.until_ms > self.now_ms || self.reason(actor, entry).is_some()
-    }
-
     /// Returns why the id must be retained, or `None` if it may be dropped.
     pub(crate) fn reason(
         &self,
@@ -204,9 +211,20 @@ impl RetainedOperations {
         entry: &IdempotencyRecord,
     ) -> Option<RetentionReason> {
         let counter = entry.at;
-        match self.duplicates.get(&Dot { actor, counter }) {
-            Some(reason) => Some(*reason),
-            None => (entry.until_ms > self.now_ms).then_some(RetentionReason::Recent),
+        if let Some(reason) = self.duplicates.get(&Dot { actor, counter }) {
+            return Some(*reason);
+        }
+        if entry.until_ms > self.now_ms {
+            return Some(RetentionReason::Recent);
+        }
+        let last_retry_ms = entry.counted_ms() + RETRY_MS;
+        let sync_state = self.sync_state;
+        if sync_state.lost_contact_ms.is_none() || sync_state.is_replicated(last_retry_ms) {
+            None
+        } else if entry.is_long_lived() {
+            Some(RetentionReason::Recent)
+        } else {
+            Some(RetentionReason::Unsynced)
         }
     }
 

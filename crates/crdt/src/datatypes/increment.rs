@@ -4,16 +4,20 @@
 //! A full chunk is *sealed*: it stays unchanged until its ids expire (decision 65).
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotRange, Expiry, Record, Sibling};
+use quorate_causal::{DecodeError, Dot, DotRange, Record, Sibling};
 
-use crate::base::op_id::{REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS};
+use crate::base::op_id::{REMEMBERED_MS, RETRY_MS};
 use crate::base::operation::Bound;
-use crate::base::totals::ActorTotal;
-use crate::base::write::{NextDot, OperationBatch, SyncState, WriteContext, WriteError};
+use crate::base::totals::{ActorTotal, metadata_bytes};
+use crate::base::write::{NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::chunk::IdempotencyRecord;
-use crate::datatypes::counter::Counter;
+use crate::datatypes::counter::{Counter, RetentionReason};
 use crate::datatypes::item::{ItemPath, ItemPayload};
 use crate::datatypes::view::View;
+
+/// During an outage, a counter keeps all expired ids up to this size, in bytes. Beyond it, the
+/// counter keeps only those from the beginning of the outage, because each increment scans them.
+const UNSYNCED_ID_BYTES_MAX: usize = 64 << 10;
 
 /// The increment of one counter.
 pub(super) struct Increment {
@@ -49,25 +53,23 @@ impl Increment {
 }
 
 /// Computes the delta of increments. It includes all id chunks of each updated total, because a
-/// replica must never receive a total without its ids (decision 23).
+/// replica must never receive a total without its ids (decision 23). Unless `ids_fit` their budget,
+/// it evicts all ids that it may.
 pub(super) fn build_increment_delta(
     increments: &[Increment],
     operations: &OperationBatch,
     view: &View<'_>,
     inputs: WriteContext<'_>,
+    ids_fit: bool,
     next_dot: NextDot<'_>,
 ) -> Result<Record, DecodeError> {
-    let retention_ms = if operations.retry {
-        RETRIED_OP_ID_RETENTION_MS
-    } else {
-        REMEMBERED_MS
-    };
     // Allocate the dots of all totals first, so that they are consecutive. Totals outlive their id
     // chunks, and consecutive dots take only one interval in a dot set.
     let total_dots: Vec<DotRange> = increments.iter().map(|_| next_dot()).collect();
     let absent = Counter::default();
     let mut delta = DeltaBuilder {
         inputs,
+        ids_fit,
         live: Vec::new(),
         removed: Vec::new(),
     };
@@ -83,11 +85,12 @@ pub(super) fn build_increment_delta(
             continue;
         };
         let mut records = delta.reopen_chunk(counter, first_dot)?;
+        let is_long_lived = operations.retry || id.made_ms().is_none();
         records.push(IdempotencyRecord {
             id: id.key,
             at: range.dot.counter,
             amount: *by,
-            until_ms: inputs.now_ms + retention_ms,
+            until_ms: IdempotencyRecord::retention_end_ms(is_long_lived, inputs.now_ms),
         });
         records.sort_by_key(|record| record.at);
         records.dedup_by_key(|record| record.at);
@@ -103,6 +106,7 @@ pub(super) fn build_increment_delta(
 
 struct DeltaBuilder<'a> {
     inputs: WriteContext<'a>,
+    ids_fit: bool,
     live: Vec<Sibling>,
     /// The dots that the delta removes. A dot that is also in `live` is removed too.
     removed: Vec<DotRange>,
@@ -113,7 +117,7 @@ impl DeltaBuilder<'_> {
         self.live.push(Sibling {
             range,
             payload,
-            expiry: Expiry::default(),
+            expiry: self.inputs.item_expiry(),
         });
     }
 
@@ -129,14 +133,19 @@ impl DeltaBuilder<'_> {
                 && self.inputs.own.find(dot).is_some()
                 && !counter.is_removed(total.first_dot(dot), dot.counter)
         });
-        let Some(&(_, latest)) = versions.clone().next_back() else {
+        // A baseline may be the only version that belongs to the current value.
+        let is_latest = |(item, total): &&(&Sibling, ActorTotal)| {
+            let dot = item.range.dot;
+            let known = counter.totals.get(total.first_dot(dot));
+            known.is_some_and(|version| version.through == dot.counter)
+        };
+        let Some(&(_, latest)) = versions.clone().next_back().filter(is_latest) else {
             return ActorTotal::new(next);
         };
-        for (item, total) in versions {
-            if total.began == latest.began {
-                self.removed.push(item.range);
-            }
-        }
+        let versions = versions
+            .filter(|(_, total)| total.began == latest.began)
+            .map(|(item, _)| *item);
+        self.removed.extend(self.inputs.replaced_versions(versions));
         latest
     }
 
@@ -161,11 +170,21 @@ impl DeltaBuilder<'_> {
             .iter()
             .filter(|record| record.until_ms <= now_ms)
             .count();
-        let is_due = records.is_empty() || 2 * expired >= records.len();
-        if is_due && self.inputs.sync_state != SyncState::Behind {
+        if records.is_empty() || 2 * expired >= records.len() {
             self.prune(counter, total, &mut records)?;
         }
         Ok(records)
+    }
+
+    /// Returns the time after which an [unsynced](RetentionReason::Unsynced) id must have been
+    /// counted to be evicted.
+    fn eviction_start_ms(&self, counter: &Counter<'_>) -> u64 {
+        let chunks = counter.chunks.iter().map(|(item, _)| metadata_bytes(item));
+        match self.inputs.sync_state.lost_contact_ms {
+            _ if !self.ids_fit => 0,
+            Some(lost_ms) if chunks.sum::<usize>() > UNSYNCED_ID_BYTES_MAX => lost_ms + RETRY_MS,
+            _ => u64::MAX,
+        }
     }
 
     /// Removes expired ids from the counter's chunks, and from the `open` records of `total`.
@@ -176,16 +195,18 @@ impl DeltaBuilder<'_> {
         open: &mut Vec<IdempotencyRecord>,
     ) -> Result<(), DecodeError> {
         let now_ms = self.inputs.now_ms;
-        let retained = counter.retained_operations(false, now_ms)?;
-        open.retain(|record| retained.contains(total.actor, record));
+        let retained = counter.retained_operations(false, self.inputs.sync_state, now_ms)?;
+        let eviction_start_ms = self.eviction_start_ms(counter);
+        let is_kept = |actor, record: &IdempotencyRecord| match retained.reason(actor, record) {
+            Some(RetentionReason::Unsynced) => record.counted_ms() <= eviction_start_ms,
+            reason => reason.is_some(),
+        };
+        open.retain(|record| is_kept(total.actor, record));
         for (item, chunk) in &counter.chunks {
             let dot = item.range.dot;
             let is_own = chunk.total(dot) == total;
-            if !is_own && self.inputs.sync_state != SyncState::All {
-                continue;
-            }
             let mut survivors = chunk.records()?;
-            survivors.retain(|record| retained.contains(dot.actor, record));
+            survivors.retain(|record| is_kept(dot.actor, record));
             // Detect a sparse chunk, whose remaining ids can move to the open chunk. Otherwise, a
             // few long-lived ids of retried or duplicated operations would pin the whole chunk.
             let expires_soon = now_ms + 1..=now_ms + REMEMBERED_MS;

@@ -26,12 +26,20 @@ enum Class {
     /// The idempotency records of the value with this [incarnation id](Sibling::value_name).
     Idempotency(ExpiryTime),
     /// All other items of the value with this incarnation id.
-    Data(ExpiryTime),
+    Data {
+        name: ExpiryTime,
+        /// Whether the items store their write time, so that another value's TTL can cover them.
+        has_write_time: bool,
+    },
 }
 
 impl ItemClass for Class {
     fn index_keys(sibling: &Sibling) -> Option<ItemKeys<Self>> {
         let mut timestamp = Timestamp::default();
+        let data = Class::Data {
+            name: sibling.value_name(),
+            has_write_time: sibling.expiry.written_ms() > 0,
+        };
         let class = if sibling.is_expiry() {
             Class::Metadata
         } else {
@@ -40,9 +48,9 @@ impl ItemClass for Class {
                 ItemPayload::Idempotency(_) => Class::Idempotency(sibling.value_name()),
                 ItemPayload::Text(assigned_at, _) => {
                     timestamp = assigned_at;
-                    Class::Data(sibling.value_name())
+                    data
                 }
-                _ => Class::Data(sibling.value_name()),
+                _ => data,
             }
         };
         // Index items by their whole payload, which begins with the item's field path.
@@ -150,7 +158,10 @@ impl DataTypeIndex {
     ) -> Option<bool> {
         let mut totals_bytes = self.usage.totals_bytes;
         let mut id_bytes = self.usage.id_bytes;
-        if totals_bytes + id_bytes > limits.totals_bytes_max || id_bytes > limits.id_bytes_max {
+        let id_bytes_max = operations
+            .id
+            .map_or(usize::MAX, |id| id.budget(limits.id_bytes_max));
+        if totals_bytes + id_bytes > limits.totals_bytes_max || id_bytes > id_bytes_max {
             if self.duplicates.is_none() {
                 let view = View::decode(record).ok()?;
                 self.duplicates = Some(measure_duplicates(&view, |_| true)?);
@@ -160,8 +171,7 @@ impl DataTypeIndex {
                 id_bytes -= duplicates.stored;
             }
         }
-        let ids_fit = operations.id.is_none() || id_bytes <= limits.id_bytes_max;
-        Some(ids_fit && totals_bytes <= limits.totals_bytes_max)
+        Some(id_bytes <= id_bytes_max && totals_bytes <= limits.totals_bytes_max)
     }
 
     /// Measures the duplicates of the counters that a merge has changed, if they are tracked.
@@ -200,7 +210,7 @@ impl DataTypeIndex {
         for (class, mut members) in self.items.classes() {
             match class {
                 Class::Metadata => dots.extend(members),
-                Class::Idempotency(_) | Class::Data(_) => dots.extend(members.next()),
+                Class::Idempotency(_) | Class::Data { .. } => dots.extend(members.next()),
             }
         }
         projection(record, &dots)
@@ -233,9 +243,16 @@ impl DataTypeIndex {
         {
             return true;
         }
-        if projected
-            .live_with_deadlines()
-            .any(|(s, end_ms)| !s.is_expiry() && has_expired(end_ms, now_ms))
+        let is_ambiguous = |(sibling, end_ms): (&Sibling, Option<u64>)| {
+            if sibling.is_expiry() {
+                self.items.may_have_item_after(end_ms)
+            } else {
+                has_expired(end_ms, now_ms)
+            }
+        };
+        let new_end_ms = operations.expiry.and_then(|new| new.at_ms);
+        if projected.live_with_deadlines().any(is_ambiguous)
+            || self.items.may_have_item_after(new_end_ms)
         {
             return false;
         }
@@ -248,7 +265,7 @@ impl DataTypeIndex {
         self.items.classes().all(|(class, _)| match class {
             Class::Metadata => true,
             Class::Idempotency(name) => !gets_first_ttl(name),
-            Class::Data(name) => !gets_first_ttl(name) && visible.contains(&name),
+            Class::Data { name, .. } => !gets_first_ttl(name) && visible.contains(&name),
         })
     }
 }

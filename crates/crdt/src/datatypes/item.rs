@@ -7,11 +7,13 @@
 //! set element, therefore share a prefix that no other item has.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, Reader, put_varint};
+use quorate_causal::{DecodeError, DotRange, Expiry, Reader, Sibling, put_varint};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
+use crate::base::retention::DEFERRED_RETENTION_MS;
+use crate::base::sync::SyncState;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
 use crate::base::wire::{as_text, put_text, read_text};
@@ -56,6 +58,7 @@ pub(crate) struct DeferredRemoval {
     /// The payload prefixes of the items to remove, in ascending order. No entry is a prefix of
     /// another.
     pub(crate) targets: Vec<Bytes>,
+    /// What the client had read. Its timestamp holds the earliest write time of the removed totals.
     pub(crate) context: CausalContext,
 }
 
@@ -177,6 +180,14 @@ pub(crate) fn id_chunk(payload: &[u8]) -> Option<IdChunk<'_>> {
     }
 }
 
+/// Decodes a payload if it is a counter total. Returns `None` for other items.
+pub(crate) fn total(payload: &[u8]) -> Option<ActorTotal> {
+    match split(payload) {
+        Ok((_, TOTAL, mut reader)) => ActorTotal::read(&mut reader).ok(),
+        _ => None,
+    }
+}
+
 /// Whether a payload only removes other items.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(split(payload), Ok((_, DEFERRED, _)))
@@ -229,6 +240,24 @@ fn read_remaining<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> 
 }
 
 impl DeferredRemoval {
+    /// Whether a replica may still continue one of the removed totals. Without the removal, the
+    /// total's next version would count in full.
+    pub(crate) fn is_needed_by_replica(&self, sync_state: SyncState, now_ms: u64) -> bool {
+        let removed_ms = self.until_ms.saturating_sub(DEFERRED_RETENTION_MS);
+        self.until_ms > 0
+            && !self.context.sums.is_empty()
+            && !sync_state.is_removal_stable(removed_ms, self.context.latest.ms, now_ms)
+    }
+
+    /// Returns the item that stores this removal. It never expires.
+    pub(crate) fn into_sibling(self, range: DotRange) -> Sibling {
+        Sibling {
+            range,
+            payload: ItemPath::root().payload(&ItemPayload::Deferred(Box::new(self))),
+            expiry: Expiry::default(),
+        }
+    }
+
     fn put(&self, out: &mut BytesMut) {
         put_varint(out, self.until_ms);
         put_varint(out, self.targets.len() as u64);

@@ -4,12 +4,14 @@
 //! The ids of duplicated operations do not expire. Like totals, they stay until their counter is
 //! removed, so they are charged to the totals' budget until then, and to no budget afterwards.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, DotSet, Record, Sibling};
 
+use crate::base::sync::SyncState;
 use crate::base::totals::metadata_bytes;
-use crate::base::write::{Limits, WriteError};
+use crate::base::write::{Limits, WriteContext, WriteError};
 use crate::datatypes::counter::{Counter, RetentionReason};
 use crate::datatypes::item::{Item, ItemPayload, parse};
 use crate::datatypes::view::View;
@@ -221,7 +223,7 @@ impl DuplicateBytes {
     ) -> Result<Self, DecodeError> {
         let mut size = DuplicateBytes::default();
         for counter in counters {
-            let retained = counter.retained_operations(false, 0)?;
+            let retained = counter.retained_operations(false, SyncState::SYNCED, 0)?;
             if !retained.has_duplicates() {
                 continue;
             }
@@ -233,7 +235,7 @@ impl DuplicateBytes {
                     match retained.reason(item.range.dot.actor, record) {
                         Some(RetentionReason::Duplicate) => visible += 1,
                         Some(RetentionReason::RemovedDuplicate) => removed += 1,
-                        Some(RetentionReason::Recent) | None => {}
+                        Some(RetentionReason::Recent | RetentionReason::Unsynced) | None => {}
                     }
                 }
                 size.stored += metadata_bytes(item) * (visible + removed) / records.len();
@@ -244,15 +246,15 @@ impl DuplicateBytes {
     }
 }
 
-/// Adds the oldest expired id chunks to `removed` if the operation ids exceed their size budget.
-/// Returns whether the remaining chunks fit.
+/// Adds expired id chunks to `removed` if the operation ids exceed their size budget. Returns
+/// whether the remaining chunks fit.
 ///
 /// # Errors
 /// If the recent ids exceed the budget on their own.
 pub(super) fn try_fit_operation_ids(
     view: &View<'_>,
     limit: usize,
-    now_ms: u64,
+    inputs: WriteContext<'_>,
     removed: &mut DotSet,
 ) -> Result<bool, WriteError> {
     let mut size = chunk_bytes(view);
@@ -262,7 +264,7 @@ pub(super) fn try_fit_operation_ids(
     if size <= limit {
         return Ok(true);
     }
-    let census = IdCensus::scan(view.counters.values(), now_ms)?;
+    let census = IdCensus::scan(view.counters.values(), inputs)?;
     if census.recent_bytes > limit {
         let size = census.recent_bytes;
         return Err(WriteError::TooManyIds { size, limit });
@@ -271,7 +273,8 @@ pub(super) fn try_fit_operation_ids(
     // Free an eighth of the budget, so that the next writes can skip the scan.
     let target = limit - limit / 8;
     let mut evicted = Vec::new();
-    for (_, item) in census.expired {
+    let unsynced = census.unsynced.into_iter().map(|(_, item)| item);
+    for item in census.expired.into_iter().chain(unsynced) {
         if size <= target {
             break;
         }
@@ -283,49 +286,56 @@ pub(super) fn try_fit_operation_ids(
 }
 
 /// Returns the dots of the fully expired operation id chunks that belong to removed counters.
-pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, DecodeError> {
+pub(super) fn expired_chunks(
+    view: &View<'_>,
+    inputs: WriteContext<'_>,
+) -> Result<DotSet, DecodeError> {
     let removed = view
         .counters
         .values()
         .filter(|counter| counter.sum_of_totals().is_none());
-    let census = IdCensus::scan(removed, now_ms)?;
-    Ok(census.expired.iter().map(|(_, item)| item.range).collect())
+    let census = IdCensus::scan(removed, inputs)?;
+    Ok(census.expired.iter().map(|item| item.range).collect())
 }
 
 #[derive(Default)]
 struct IdCensus<'a> {
     recent_bytes: usize,
-    /// The id chunks without any retained operation id, in the order in which they expired.
-    expired: Vec<(u64, &'a Sibling)>,
+    /// The id chunks without any retained operation id.
+    expired: Vec<&'a Sibling>,
+    /// The id chunks that retain only [unsynced](RetentionReason::Unsynced) ids, newest first, each
+    /// with the time at which its first id expired.
+    unsynced: Vec<(u64, &'a Sibling)>,
 }
 
 impl<'a> IdCensus<'a> {
     fn scan(
         counters: impl Iterator<Item = &'a Counter<'a>>,
-        now_ms: u64,
+        inputs: WriteContext<'_>,
     ) -> Result<Self, DecodeError> {
         let mut census = IdCensus::default();
         for counter in counters {
-            let retained = counter.retained_operations(false, now_ms)?;
+            let retained = counter.retained_operations(false, inputs.sync_state, inputs.now_ms)?;
             for &(item, chunk) in &counter.chunks {
                 let records = chunk.records()?;
                 let reasons: Vec<RetentionReason> = records
                     .iter()
                     .filter_map(|record| retained.reason(item.range.dot.actor, record))
                     .collect();
+                let count = |reason| reasons.iter().filter(|other| **other == reason).count();
                 if reasons.is_empty() {
-                    let until_ms = records.iter().map(|record| record.until_ms).max();
-                    census.expired.push((until_ms.unwrap_or(0), item));
+                    census.expired.push(item);
+                } else if count(RetentionReason::Unsynced) == reasons.len() {
+                    census.unsynced.push((records[0].until_ms, item));
                 } else {
-                    let recent = reasons
-                        .iter()
-                        .filter(|reason| **reason == RetentionReason::Recent)
-                        .count();
+                    let recent = count(RetentionReason::Recent);
                     census.recent_bytes += charged_bytes(item, recent, records.len());
                 }
             }
         }
-        census.expired.sort_by_key(|(until_ms, _)| *until_ms);
+        census
+            .unsynced
+            .sort_by_key(|(until_ms, _)| Reverse(*until_ms));
         Ok(census)
     }
 }

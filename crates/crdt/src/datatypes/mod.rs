@@ -12,6 +12,7 @@ mod expiry;
 mod increment;
 mod index;
 mod item;
+mod late;
 mod limits;
 mod obsolete;
 mod targets;
@@ -19,7 +20,7 @@ mod trim;
 mod view;
 mod visible;
 
-use quorate_causal::{DecodeError, Dot, Record};
+use quorate_causal::{DecodeError, Dot, DotSet, Record};
 
 pub(crate) use item::FORMAT;
 pub use limits::duplicate_bytes;
@@ -35,11 +36,13 @@ use crate::base::op_id::OpId;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
+use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::write::{
     Action, Change, NextDot, Omission, OperationBatch, Write, WriteContext, WriteError,
 };
-use apply::apply;
+use apply::{apply, apply_expiry};
 use index::DataTypeIndex;
+use late::baselines;
 use view::View;
 use visible::{crdt_expiry, items, unexpired};
 
@@ -83,7 +86,7 @@ impl ValueSemantics for DataType {
                 };
                 apply(kind, &operations, context, inputs, next_dot)
             }
-            Action::Expire(new) => expiry::expire(kind, *new, inputs, next_dot),
+            Action::Expire(new) => apply_expiry(kind, *new, inputs, next_dot),
             Action::Put(_) => panic!("unexpected put in {kind} bucket"),
         }
     }
@@ -118,6 +121,14 @@ impl ValueSemantics for DataType {
 
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
         Ok(value_of(self.0, &unexpired(record, now_ms))?.is_some())
+    }
+
+    fn hide_expired(&self, record: &mut Record, now_ms: u64) {
+        // Keep the record as it is if its value depends on an expired baseline.
+        let has_expired = record.expired(now_ms).next().is_some();
+        if has_expired && ItemFormat.baseline_dots(record, now_ms).is_empty() {
+            record.hide_expired(now_ms);
+        }
     }
 
     fn is_unchanged(
@@ -164,6 +175,11 @@ impl ValueSemantics for DataType {
                 obsolete.insert_range(expiry.range);
             }
         }
+        for baseline in baselines(record) {
+            if !baseline.is_needed(now_ms.saturating_sub(DRIFT_MAX_MS)) {
+                obsolete.insert_range(baseline.sibling.range);
+            }
+        }
         Record::from_parts(Vec::new(), obsolete)
     }
 }
@@ -182,5 +198,12 @@ impl Format for ItemFormat {
 
     fn counts_toward_totals(&self, payload: &[u8]) -> bool {
         item::counts_toward_totals(payload)
+    }
+
+    fn baseline_dots(&self, record: &Record, now_ms: u64) -> DotSet {
+        let applied = baselines(record)
+            .into_iter()
+            .filter(|it| it.applies(now_ms));
+        applied.map(|it| it.sibling.range.dot).collect()
     }
 }

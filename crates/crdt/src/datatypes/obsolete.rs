@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record};
 
-use crate::base::context::CausalContext;
 use crate::base::retention::RetentionBudget;
+use crate::base::sync::SyncState;
+use crate::base::totals::TotalVersion;
 use crate::datatypes::item::{DeferredRemoval, ItemPayload};
 use crate::datatypes::targets::covers;
 use crate::datatypes::view::View;
@@ -29,7 +30,8 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     let mut retained = BTreeMap::new();
     if agreed {
         for (place, counter) in &view.counters {
-            retained.insert(*place, counter.retained_operations(agreed, now_ms)?);
+            let operations = counter.retained_operations(agreed, SyncState::SYNCED, now_ms)?;
+            retained.insert(*place, operations);
         }
     }
     let mut obsolete = DotSet::new();
@@ -44,9 +46,9 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
             ItemPayload::Idempotency(chunk) => {
                 let retained = &retained[item.place];
                 let records = chunk.records()?;
-                !records
+                records
                     .iter()
-                    .any(|entry| retained.contains(dot.actor, entry))
+                    .all(|entry| retained.reason(dot.actor, entry).is_none())
             }
             ItemPayload::Deferred(removal) => {
                 removal.until_ms <= now_ms && !removes_from_any(removal, &reduced)
@@ -63,9 +65,9 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
 /// Returns the dots to evict when deferred removals exceed their retention budget: the oldest
 /// removals, and the items that they hide.
 ///
-/// Eviction does not change the visible value. However, if a newer version of a removed counter
-/// total arrives later, it counts in full. A removal is never evicted while it `awaits_items` that
-/// its client observed, or while it subtracts more from a total than `new` does.
+/// Eviction does not change the visible value. A removal is never evicted while it `is_needed` for
+/// items that may still arrive, unless `new` includes it, or while it subtracts more from a total
+/// than `new` does.
 ///
 /// # Errors
 /// If the record is not a valid counter, set or map.
@@ -73,7 +75,7 @@ pub(crate) fn removals_over_budget(
     record: &Record,
     view: &View<'_>,
     new: &DeferredRemoval,
-    awaits_items: impl Fn(&CausalContext) -> bool,
+    is_needed: impl Fn(&DeferredRemoval) -> bool,
 ) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
@@ -82,7 +84,7 @@ pub(crate) fn removals_over_budget(
     let mut oldest = DotSet::new();
     for (sibling, removal) in removals {
         if !budget.take(sibling.payload.len())
-            && !awaits_items(&removal.context)
+            && (!is_needed(removal) || includes(new, removal))
             && !removes_from_any(removal, &reduced)
         {
             oldest.insert_range(sibling.range);
@@ -92,6 +94,17 @@ pub(crate) fn removals_over_budget(
         oldest.join(&obsolete(record, false, 0)?);
     }
     Ok(oldest)
+}
+
+/// Whether the removal `new` removes everything that `old` does.
+fn includes(new: &DeferredRemoval, old: &DeferredRemoval) -> bool {
+    let has_sum = |(began, sum): (Dot, TotalVersion)| {
+        let later = new.context.sums.get(began);
+        later.is_some_and(|later| later.through >= sum.through)
+    };
+    new.context.dots.covers(&old.context.dots)
+        && old.context.sums.iter().all(has_sum)
+        && old.targets.iter().all(|path| covers(&new.targets, path))
 }
 
 /// Returns the counter totals that deferred removals have partly removed. Omits a total if the

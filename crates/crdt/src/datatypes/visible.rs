@@ -11,6 +11,7 @@ use crate::base::field::{Field, Kind};
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
 use crate::datatypes::item::{ItemPayload, fields, is_client_visible};
+use crate::datatypes::late::subtraction;
 use crate::datatypes::obsolete::obsolete;
 use crate::datatypes::view::View;
 
@@ -154,12 +155,18 @@ pub(crate) fn crdt_expiry(record: &Record) -> CrdtExpiry {
     CrdtExpiry::new(latest_expiry_ms(ends.clone()), ends)
 }
 
-/// Returns the record without the items that have expired at `now_ms`.
+/// Returns the record without the items that have expired at `now_ms`. A removal takes the place of
+/// the [baselines](super::late) among them. It has no dot of its own, so a write must detach late
+/// items before it calls this.
 pub(crate) fn unexpired(record: &Record, now_ms: u64) -> Cow<'_, Record> {
     let expired: DotSet = record.expired(now_ms).map(|range| range.dot).collect();
-    let mut visible = Cow::Borrowed(record);
-    if !expired.is_empty() {
-        visible.to_mut().drop_values(&expired);
+    if expired.is_empty() {
+        return Cow::Borrowed(record);
     }
-    visible
+    let mut visible = record.clone();
+    visible.drop_values(&expired);
+    if let Some((removal, baselines)) = subtraction(record, now_ms) {
+        visible.restore(&removal.into_sibling(baselines[0]));
+    }
+    Cow::Owned(visible)
 }

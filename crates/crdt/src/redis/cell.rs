@@ -27,7 +27,35 @@ pub(super) struct Assignment<'a> {
 pub(super) struct StoredTotal<'a> {
     pub(super) sibling: &'a Sibling,
     pub(super) epoch: u64,
+    /// The increments that count.
     pub(super) added: IncrementTotal<'a>,
+    /// Whether `added` lacks the increments of an earlier version, which has ended.
+    pub(super) is_reduced: bool,
+    /// The oldest other version that still counts, if the record has one.
+    pub(super) baseline: Option<&'a Sibling>,
+}
+
+impl<'a> StoredTotal<'a> {
+    pub(super) fn new(sibling: &'a Sibling, epoch: u64, added: IncrementTotal<'a>) -> Self {
+        StoredTotal {
+            sibling,
+            epoch,
+            added,
+            is_reduced: false,
+            baseline: None,
+        }
+    }
+
+    /// Returns the total without the increments of its `ended` version. `None` if none remains.
+    pub(super) fn without(mut self, ended: &TotalVersions<IncrementValue>) -> Option<Self> {
+        let dot = self.sibling.range.dot;
+        let Some(version) = ended.get(self.added.first_dot(dot)) else {
+            return Some(self);
+        };
+        self.added.amount = self.added.amount.minus(version.sum);
+        self.is_reduced = true;
+        (dot.counter > version.through).then_some(self)
+    }
 }
 
 /// Returns an order-independent hash of a set of dots.
@@ -63,26 +91,28 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Records a version of an actor's increment total, unless a later version is known.
-    pub(super) fn add(&mut self, sum: StoredTotal<'a>) {
+    /// Whether a total counts on top of the latest assignment, because its writer knew that
+    /// assignment or wrote later.
+    pub(super) fn is_followed_by(&self, sibling: &Sibling, total: &IncrementTotal<'_>) -> bool {
+        self.assigned.is_none_or(|Assignment { timestamp, .. }| {
+            total.base >= timestamp || sibling.expiry.written_ms() > timestamp.ms
+        })
+    }
+
+    /// Records a version of an actor's increment total. Versions must be added in dot order.
+    pub(super) fn add(&mut self, mut sum: StoredTotal<'a>) {
         let dot = sum.sibling.range.dot;
-        let counter = sum.added.began;
         let through = dot.counter;
-        let began = Dot { counter, ..dot };
+        let began = sum.added.first_dot(dot);
+        let earlier = self.totals.get(began).map(|version| version.sum);
+        sum.baseline = earlier.map(|earlier| earlier.baseline.unwrap_or(earlier.sibling));
         self.totals
             .insert_if_newer(began, TotalVersion { through, sum });
     }
 
-    /// Returns the per-actor increment totals that apply to the latest assignment, in actor order.
+    /// Returns the per-actor increment totals, in actor order.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
-        let timestamp = self.assigned_at();
-        let sums = self.totals.iter().map(|(_, latest)| latest.sum);
-        sums.filter(move |total| total.added.base >= timestamp)
-    }
-
-    fn assigned_at(&self) -> Timestamp {
-        self.assigned
-            .map_or(Timestamp::default(), |assignment| assignment.timestamp)
+        self.totals.iter().map(|(_, latest)| latest.sum)
     }
 
     /// Whether the assignment with this dot is the latest one.
@@ -93,13 +123,8 @@ impl<'a> Cell<'a> {
 
     /// Whether the total with this dot is among [`Cell::totals`], in logarithmic time.
     pub(super) fn has_total(&self, dot: Dot, total: &IncrementTotal<'_>) -> bool {
-        let began = Dot {
-            counter: total.began,
-            ..dot
-        };
-        let latest = self.totals.get(began);
-        total.base >= self.assigned_at()
-            && latest.is_some_and(|version| version.through == dot.counter)
+        let latest = self.totals.get(total.first_dot(dot));
+        latest.is_some_and(|version| version.through == dot.counter)
     }
 
     /// Returns the dots of the items that make up the visible value.

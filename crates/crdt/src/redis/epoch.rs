@@ -16,9 +16,14 @@ const STEPS: u64 = 1 << 14;
 
 /// Returns a new epoch that starts at `now_ms`, or after `latest` if the clock is behind.
 pub(super) fn after(latest: u64, now_ms: u64, random: u16) -> u64 {
-    let now = now_ms.saturating_mul(1 << FRACTION_BITS);
-    now.max(latest)
+    first_at(now_ms)
+        .max(latest)
         .saturating_add(1 + u64::from(random) % STEPS)
+}
+
+/// Returns the lowest epoch that starts at `ms`.
+pub(super) fn first_at(ms: u64) -> u64 {
+    ms.saturating_mul(1 << FRACTION_BITS)
 }
 
 /// Returns the start time of a key's `epoch`, in milliseconds since the Unix epoch.

@@ -39,7 +39,9 @@ pub(super) fn run(
     }
     version::check(commands, &all, inputs.limits.tombstones_kept_ms)?;
     let state = State::decode(&all, now_ms)?;
-    let totals_bytes = totals_bytes(state.current().map(|stored| stored.sibling));
+    let resets = state.resets.iter().filter(|(_, it)| !it.is_stable(inputs));
+    let current = state.current().map(|stored| stored.sibling);
+    let totals_bytes = totals_bytes(current.chain(resets.map(|(sibling, _)| *sibling)));
     let mut buffer = ValueBuffer::new(state.value(), state.end_ms(), now_ms)
         .with_limits(limits(ttl, inputs))
         .with_totals(totals_bytes, inputs.limits.totals_bytes_max);

@@ -11,9 +11,10 @@ use quorate_causal::{Record, RecordDiff, Sibling};
 use quorate_redis::{Budget, KeyCommand, RedisValue, Reply, ValueBuffer};
 
 use super::execute::{delta, limits, redis_commands, run_commands};
-use super::item::{Item, RedisItemPayload, totals_bytes};
+use super::item::{Item, RedisItemPayload, counts_toward_totals, totals_bytes};
 use super::state::State;
 use super::version;
+use super::writer::replaces_numbers;
 use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projection};
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext};
@@ -29,11 +30,14 @@ const VIEW_ITEM_BYTES: usize = 160;
 enum Class {
     /// Expiry times, delete markers and removed fields. A retention budget bounds their number.
     Metadata,
+    /// Resets. There may be many, so a projection normally has only those of its names.
+    Reset,
     Data {
         epoch: u64,
         low_water_mark: u64,
         /// Whether the items carry their own expiry time, which applies if their epoch has none.
         has_end: bool,
+        has_write_time: bool,
         /// See [`RedisValue::type_name`].
         type_name: &'static str,
     },
@@ -50,25 +54,26 @@ impl ItemClass for Class {
             return Some(unnamed);
         }
         let item = Item::decode(sibling).ok()?;
-        let (type_name, name) = match (item.content, item.content.field()) {
+        let name = match (item.content, item.content.field()) {
             (RedisItemPayload::DeleteMarker, _) => return Some(unnamed),
-            (RedisItemPayload::Element(element), _) => ("set", element),
-            (_, Some(name)) if name.is_member => ("zset", name.bytes),
-            (_, Some(name)) => ("hash", name.bytes),
+            (RedisItemPayload::Element(element), _) => element,
+            (_, Some(name)) => name.bytes,
+            (RedisItemPayload::Reset(_), None) => &[],
             (_, None) => return None,
         };
-        let data = Class::Data {
-            epoch: item.epoch,
-            low_water_mark: item.low_water_mark,
-            has_end: item.end_ms.is_some(),
-            type_name,
+        let class = match (item.content, item.content.type_name()) {
+            (RedisItemPayload::Reset(_), _) => Class::Reset,
+            (_, None) => Class::Metadata,
+            (_, Some(type_name)) => Class::Data {
+                epoch: item.epoch,
+                low_water_mark: item.low_water_mark,
+                has_end: item.end_ms.is_some(),
+                has_write_time: sibling.expiry.written_ms() > 0,
+                type_name,
+            },
         };
         Some(ItemKeys {
-            class: if item.content.is_data() {
-                data
-            } else {
-                Class::Metadata
-            },
+            class,
             name: Some(sibling.payload.slice_ref(name)),
             timestamp: item.content.timestamp(),
         })
@@ -81,6 +86,8 @@ pub(super) struct RedisIndex {
     /// The [`totals_bytes`] of the record.
     totals_bytes: usize,
     view: Option<MaterializedView>,
+    /// The low-water mark at which the view was built. Another one hides other items.
+    low_water_mark: u64,
 }
 
 /// The client-visible value of the record.
@@ -123,7 +130,11 @@ impl CollectionIndex for RedisIndex {
         };
         let record = inputs.own;
         let commands = redis_commands(batch);
-        if commands == [&KeyCommand::version()] {
+        // Above the limit, it matters which resets still count toward it.
+        let is_over_limit = self.totals_bytes > inputs.limits.totals_bytes_max;
+        if commands == [&KeyCommand::version()]
+            || (is_over_limit && self.reset_names(record).next().is_some())
+        {
             return None;
         }
         version::check(&commands, record, inputs.limits.tombstones_kept_ms).ok()?;
@@ -133,17 +144,29 @@ impl CollectionIndex for RedisIndex {
             .with_totals(self.totals_bytes, inputs.limits.totals_bytes_max);
         let result = run_commands(&mut buffer, &commands, inputs);
         let changes = buffer.changes();
-        if changes.is_renewed || changes.has_begun || buffer.value().is_none() {
+        if changes.is_renewed
+            || changes.has_begun
+            || buffer.value().is_none()
+            || self.items.may_have_item_after(buffer.expires_ms())
+        {
             return None;
         }
 
-        let names = changes
+        let names: BTreeSet<Bytes> = changes
             .fields
             .keys()
             .chain(changes.elements.keys())
             .cloned()
             .collect();
-        let projected = self.project(record, &names);
+        let mut projected = self.project(record, &names);
+        // A write that stores a reset also drops the old ones.
+        let is_foreign_total = |item: &Sibling| {
+            counts_toward_totals(&item.payload) && Some(item.range.dot.actor) != inputs.actor
+        };
+        if replaces_numbers(changes) && projected.live().iter().any(is_foreign_total) {
+            let names = self.reset_names(record).chain(names.iter().cloned());
+            projected = self.project(record, &names.collect());
+        }
         let state = State::decode(&projected, inputs.now_ms).ok()?;
         self.sole_type(&state)?;
         let change = result.ok().map(|change| Change {
@@ -191,6 +214,7 @@ impl RedisIndex {
             items: ItemIndex::build(record)?,
             totals_bytes: totals_bytes(record.live()),
             view: None,
+            low_water_mark: 0,
         })
     }
 
@@ -206,17 +230,31 @@ impl RedisIndex {
         let state = State::decode(&projected, now_ms).ok()?;
         let type_name = self.sole_type(&state)?;
         let end_ms = state.end_ms();
-        Some(
-            match view.filter(|view| view.value.type_name() == type_name) {
-                Some(view) => {
-                    let view = view.refresh_entries(&stale, &state);
-                    ValueBuffer::with_size(Some(view.value), view.bytes, end_ms, now_ms)
-                }
-                None => {
-                    ValueBuffer::new(State::decode(record, now_ms).ok()?.value(), end_ms, now_ms)
-                }
-            },
-        )
+        let is_valid = |view: &MaterializedView| {
+            view.value.type_name() == type_name && self.low_water_mark == state.low_water_mark
+        };
+        if let Some(view) = view.filter(is_valid) {
+            let view = view.refresh_entries(&stale, &state);
+            return Some(ValueBuffer::with_size(
+                Some(view.value),
+                view.bytes,
+                end_ms,
+                now_ms,
+            ));
+        }
+        let whole = State::decode(record, now_ms).ok()?;
+        self.sole_type(&whole)?;
+        self.low_water_mark = whole.low_water_mark;
+        Some(ValueBuffer::new(whole.value(), end_ms, now_ms))
+    }
+
+    /// Returns the names of the fields and members that have resets.
+    fn reset_names(&self, record: &Record) -> impl Iterator<Item = Bytes> {
+        self.items
+            .classes()
+            .filter(|(class, _)| *class == Class::Reset)
+            .flat_map(|(_, dots)| dots)
+            .filter_map(|dot| Class::index_keys(record.find(dot)?)?.name)
     }
 
     /// Returns a projection: a subset of the record with the items that have these names, all
@@ -264,7 +302,10 @@ impl RedisIndex {
             else {
                 continue;
             };
-            let expire_individually = has_end && projected.epoch_expiries(epoch).next().is_none();
+            let expire_individually = match projected.epoch_end(epoch) {
+                Some(entry) => self.items.may_have_item_after(entry.end_ms),
+                None => has_end || epoch < projected.last_ended,
+            };
             if expire_individually
                 || !visible.contains(&epoch)
                 || *sole_type.get_or_insert(type_name) != type_name

@@ -7,7 +7,7 @@
 //! content.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, ExpiryTime, Reader, Sibling, put_varint};
+use quorate_causal::{DecodeError, Dot, ExpiryTime, Reader, Sibling, put_varint};
 use quorate_redis::{Decimal, Score};
 
 use super::epoch::began_ms;
@@ -33,6 +33,7 @@ const MEMBER: u8 = 8;
 const NO_MEMBER: u8 = 9;
 const TOTAL_OF_SCORE: u8 = 10;
 const LIST_ELEMENT: u8 = 11;
+const RESET: u8 = 12;
 
 /// An item, with the epoch to which it belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,6 +66,68 @@ pub(super) enum RedisItemPayload<'a> {
     ListElement(i64, &'a [u8]),
     /// One actor's total increment to a number.
     Total(IncrementTotal<'a>),
+    /// The removal of another actor's total.
+    Reset(Reset<'a>),
+}
+
+impl<'a> RedisItemPayload<'a> {
+    /// The field or member to which an item belongs.
+    pub(super) fn field(&self) -> Option<FieldName<'a>> {
+        match self {
+            RedisItemPayload::Field(_, name, _) => Some(*name),
+            RedisItemPayload::Total(added) => added.field,
+            RedisItemPayload::Reset(reset) => reset.total.field,
+            _ => None,
+        }
+    }
+
+    /// Returns the time at which the item's field was assigned, or the default for other items.
+    pub(super) fn timestamp(&self) -> Timestamp {
+        match self {
+            RedisItemPayload::Field(timestamp, ..) => *timestamp,
+            RedisItemPayload::Total(added) => added.base,
+            _ => Timestamp::default(),
+        }
+    }
+
+    /// Whether the item has content, which delete markers and removed fields lack.
+    pub(super) fn is_data(&self) -> bool {
+        self.type_name().is_some()
+    }
+
+    /// The type of the value to which the item belongs, as `TYPE` names it. `None` if the item has
+    /// no content.
+    pub(super) fn type_name(&self) -> Option<&'static str> {
+        match (self, self.field()) {
+            (
+                RedisItemPayload::DeleteMarker
+                | RedisItemPayload::NoData
+                | RedisItemPayload::Field(_, _, None)
+                | RedisItemPayload::Reset(_),
+                _,
+            ) => None,
+            (RedisItemPayload::Element(_), _) => Some("set"),
+            (RedisItemPayload::ListElement(..), _) => Some("list"),
+            (_, Some(name)) if name.is_member => Some("zset"),
+            (_, Some(_)) => Some("hash"),
+            (_, None) => Some("string"),
+        }
+    }
+}
+
+/// A removed version of a total. If its actor has continued the total, only the rest counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Reset<'a> {
+    /// The dot under which the removed version was stored.
+    pub(super) dot: Dot,
+    pub(super) total: IncrementTotal<'a>,
+    /// When that version was written, in milliseconds since the Unix epoch.
+    pub(super) written_ms: u64,
+    /// When it was removed, in milliseconds since the Unix epoch.
+    pub(super) removed_ms: u64,
+    /// Whether a command has removed the total, which also ends the unseen versions that were
+    /// written before. Otherwise, the write has only cleaned up a version that had already ended.
+    pub(super) is_by_command: bool,
 }
 
 /// The name of a hash field or a sorted set member.
@@ -85,6 +148,17 @@ pub(super) struct IncrementTotal<'a> {
     /// The dot counter of the total's first increment.
     pub(super) began: u64,
     pub(super) amount: IncrementValue,
+}
+
+impl IncrementTotal<'_> {
+    /// Returns the dot of the total's first increment, which identifies the total. `dot` is the dot
+    /// under which this version is stored.
+    pub(super) fn first_dot(&self, dot: Dot) -> Dot {
+        Dot {
+            counter: self.began,
+            ..dot
+        }
+    }
 }
 
 /// The sum of the increments in a total.
@@ -129,6 +203,25 @@ impl IncrementValue {
             _ => {}
         }
         later
+    }
+
+    /// Returns the increments since an `earlier` version of this total.
+    pub(super) fn minus(mut self, earlier: IncrementValue) -> IncrementValue {
+        match (&mut self, earlier) {
+            (IncrementValue::Decimal(sum), IncrementValue::Decimal(before)) => {
+                sum.0 = sum.0.wrapping_sub(before.0)
+            }
+            (
+                IncrementValue::Score { sum, seen, .. },
+                IncrementValue::Score { sum: before, .. },
+            ) => {
+                *sum = Score::new(sum.get() - before.get()).unwrap_or_default();
+                // The stored result includes the earlier increments, so it must not be used.
+                *seen = 0;
+            }
+            _ => {}
+        }
+        self
     }
 
     /// Returns the item's type byte. Integers have a separate type, which saves 8 bytes.
@@ -181,16 +274,23 @@ pub fn has_no_data(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, NO_DATA, ..])
 }
 
-/// Whether a payload is a delete marker, or marks a removed field or member.
+/// Whether a payload is a delete marker, or marks a removed field, member or total.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER, ..])
-}
-
-/// Whether a payload is a counter total.
-pub(super) fn is_total(payload: &[u8]) -> bool {
     matches!(
         payload,
-        [FORMAT, TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE, ..]
+        [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER | RESET, ..]
+    )
+}
+
+/// Whether a payload is a counter total, or the reset of one.
+pub(super) fn counts_toward_totals(payload: &[u8]) -> bool {
+    matches!(
+        payload,
+        [
+            FORMAT,
+            TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE | RESET,
+            ..
+        ]
     )
 }
 
@@ -202,11 +302,11 @@ pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
     Some(payload.len() - reader.remaining())
 }
 
-/// Returns the approximate stored size of the counter totals among these items, in bytes.
+/// Returns the approximate stored size of the totals and resets among these items, in bytes.
 pub(super) fn totals_bytes<'a>(items: impl IntoIterator<Item = &'a Sibling>) -> usize {
     items
         .into_iter()
-        .filter(|item| is_total(&item.payload))
+        .filter(|item| counts_toward_totals(&item.payload))
         .map(metadata_bytes)
         .sum()
 }
@@ -226,6 +326,7 @@ impl<'a> Item<'a> {
             RedisItemPayload::Element(_) => ELEMENT,
             RedisItemPayload::ListElement(..) => LIST_ELEMENT,
             RedisItemPayload::Total(added) => added.amount.item_type(),
+            RedisItemPayload::Reset(_) => RESET,
         });
         // Most low-water marks are 0 or the epoch itself, and take one byte.
         put_varint(
@@ -254,16 +355,27 @@ impl<'a> Item<'a> {
                 put_i64(&mut out, position);
                 out.put_slice(element);
             }
-            RedisItemPayload::Total(added) => {
-                let field = added.field.map(|name| name.bytes);
-                put_varint(&mut out, field.map_or(0, |name| name.len() as u64 + 1));
-                out.put_slice(field.unwrap_or_default());
-                self.put_timestamp(&mut out, added.base);
-                put_varint(&mut out, added.began);
-                added.amount.put(&mut out);
+            RedisItemPayload::Total(added) => self.put_total(&mut out, added),
+            RedisItemPayload::Reset(reset) => {
+                out.put_u128(reset.dot.actor.0);
+                put_varint(&mut out, reset.dot.counter);
+                put_varint(&mut out, reset.written_ms);
+                put_varint(&mut out, reset.removed_ms);
+                out.put_u8(reset.is_by_command.into());
+                out.put_u8(reset.total.amount.item_type());
+                self.put_total(&mut out, reset.total);
             }
         }
         out.freeze()
+    }
+
+    fn put_total(&self, out: &mut BytesMut, total: IncrementTotal<'_>) {
+        let field = total.field.map(|name| name.bytes);
+        put_varint(out, field.map_or(0, |name| name.len() as u64 + 1));
+        out.put_slice(field.unwrap_or_default());
+        self.put_timestamp(out, total.base);
+        put_varint(out, total.began);
+        total.amount.put(out);
     }
 
     /// Encodes a timestamp relative to the epoch's start, because the two are usually close.
@@ -289,21 +401,17 @@ impl<'a> Item<'a> {
             lifetime => Some(began_ms(epoch).saturating_add(lifetime - 1)),
         };
         let read_rest = |reader: &mut Reader<'a>| reader.bytes(reader.remaining() as u64);
-        let timestamp = |reader: &mut Reader<'a>| {
-            let ms = began_ms(epoch).wrapping_add(read_i64(reader)? as u64);
-            let tick = reader.varint()?;
-            Ok::<_, DecodeError>(Timestamp { ms, tick })
-        };
-        let is_member = matches!(item_type, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
-        let name = |bytes| FieldName { is_member, bytes };
         let content = match item_type {
             DELETE_MARKER => RedisItemPayload::DeleteMarker,
             NO_DATA => RedisItemPayload::NoData,
             STRING => RedisItemPayload::String(read_rest(&mut reader)?),
             FIELD | NO_FIELD | MEMBER | NO_MEMBER => {
-                let timestamp = timestamp(&mut reader)?;
+                let timestamp = read_timestamp(epoch, &mut reader)?;
                 let len = reader.varint()?;
-                let name = name(reader.bytes(len)?);
+                let name = FieldName {
+                    is_member: matches!(item_type, MEMBER | NO_MEMBER),
+                    bytes: reader.bytes(len)?,
+                };
                 let text = match item_type {
                     FIELD | MEMBER => Some(read_rest(&mut reader)?),
                     _ => None,
@@ -317,20 +425,17 @@ impl<'a> Item<'a> {
             LIST_ELEMENT => {
                 RedisItemPayload::ListElement(read_i64(&mut reader)?, read_rest(&mut reader)?)
             }
-            TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE => {
-                let field = match reader.varint()? {
-                    0 if is_member => return Err(NO_SCORE),
-                    0 => None,
-                    len => Some(name(reader.bytes(len - 1)?)),
-                };
-                RedisItemPayload::Total(IncrementTotal {
-                    field,
-                    base: timestamp(&mut reader)?,
-                    began: reader.varint()?,
-                    amount: IncrementValue::read(item_type, &mut reader)?,
-                })
-            }
-            _ => return Err(DecodeError::NotCanonical("unknown item type")),
+            RESET => RedisItemPayload::Reset(Reset {
+                dot: Dot {
+                    actor: reader.actor()?,
+                    counter: reader.varint()?,
+                },
+                written_ms: reader.varint()?,
+                removed_ms: reader.varint()?,
+                is_by_command: reader.byte()? > 0,
+                total: read_total(epoch, reader.byte()?, &mut reader)?,
+            }),
+            _ => RedisItemPayload::Total(read_total(epoch, item_type, &mut reader)?),
         };
         if reader.is_empty() {
             Ok(Item {
@@ -343,6 +448,37 @@ impl<'a> Item<'a> {
             Err(DecodeError::NotCanonical("trailing bytes"))
         }
     }
+}
+
+fn read_timestamp(epoch: u64, reader: &mut Reader<'_>) -> Result<Timestamp, DecodeError> {
+    let ms = began_ms(epoch).wrapping_add(read_i64(reader)? as u64);
+    let tick = reader.varint()?;
+    Ok(Timestamp { ms, tick })
+}
+
+fn read_total<'a>(
+    epoch: u64,
+    item_type: u8,
+    reader: &mut Reader<'a>,
+) -> Result<IncrementTotal<'a>, DecodeError> {
+    if !matches!(item_type, TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE) {
+        return Err(DecodeError::NotCanonical("unknown item type"));
+    }
+    let is_member = item_type == TOTAL_OF_SCORE;
+    let field = match reader.varint()? {
+        0 if is_member => return Err(NO_SCORE),
+        0 => None,
+        len => Some(FieldName {
+            is_member,
+            bytes: reader.bytes(len - 1)?,
+        }),
+    };
+    Ok(IncrementTotal {
+        field,
+        base: read_timestamp(epoch, reader)?,
+        began: reader.varint()?,
+        amount: IncrementValue::read(item_type, reader)?,
+    })
 }
 
 const NO_SCORE: DecodeError = DecodeError::NotCanonical("missing member or score");
@@ -360,7 +496,7 @@ pub(super) fn epoch_to_incarnation_id(epoch: u64) -> ExpiryTime {
 
 #[cfg(test)]
 mod tests {
-    use quorate_causal::{Actor, Dot, DotRange, Expiry};
+    use quorate_causal::{Actor, DotRange, Expiry};
 
     use super::*;
 
@@ -399,6 +535,16 @@ mod tests {
             }),
             RedisItemPayload::Element(b"\xff"),
             RedisItemPayload::Total(total),
+            RedisItemPayload::Reset(Reset {
+                dot: Dot {
+                    actor: Actor(9),
+                    counter: 4,
+                },
+                total,
+                written_ms: 5,
+                removed_ms: 6,
+                is_by_command: true,
+            }),
             RedisItemPayload::Total(IncrementTotal {
                 field: None,
                 amount: IncrementValue::Decimal(Decimal(-5)),

@@ -7,16 +7,19 @@
 //! These rules determine the visible value:
 //!
 //! - Each item belongs to an *epoch*, an incarnation of its key. `SET` and `DEL` start an epoch and
-//!   hide all earlier ones. Additions to a value that another region has deleted therefore remain
-//!   hidden, regardless of clocks. Of two such epochs that start concurrently, the later one wins.
-//! - An expiry time belongs to an epoch and expires all its items, including late arrivals.
+//!   hide the items of earlier ones that were written before them. Of two such epochs that start
+//!   concurrently, the later one wins.
+//! - An addition that is written later survives, even if its node had not seen the `SET` or `DEL`.
+//!   Of a total, only the increments since the removed version survive.
+//! - An expiry time belongs to an epoch and expires all items that were written before the
+//!   deadline, including late arrivals.
 //! - The first write after expiry also starts an epoch, but does not hide the previous one. If
 //!   another region has extended the expiry time, clients see both.
-//! - Once an epoch has expired and a later one has started, all earlier epochs without an expiry
-//!   time count as expired too. A node may have added to one of them before it received the expiry
-//!   time.
+//! - Once an epoch has expired and a later one has started, its deadline also applies to all
+//!   earlier epochs without an expiry time. A node may have added to one of them before it received
+//!   the expiry time.
 //! - If two regions create a value concurrently, they start two epochs, and both are visible.
-//! - In a hash, a field's latest value replaces all earlier values and their increments. A sorted
+//! - In a hash, a field's latest value replaces all earlier values and increments. A sorted
 //!   set member is treated as a field whose value is its score.
 //! - A list element has a fixed numeric position. A push takes a position before the first or after
 //!   the last. Elements with the same position are ordered by dot.
@@ -32,10 +35,13 @@ mod index;
 mod item;
 mod key_name;
 mod no_data;
+mod prune;
+mod resets;
 mod state;
 #[cfg(test)]
 mod tests;
 mod version;
+mod visibility;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -55,15 +61,13 @@ use crate::base::format::Format;
 use crate::base::index::CollectionIndex;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
-use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
-use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext, WriteError};
 use epoch::began_ms;
 use execute::{redis_commands, run};
 use index::RedisIndex;
-use item::RedisItemPayload;
+use prune::prunable_dots;
 use state::State;
 
 /// The [`ValueSemantics`] of `redis` buckets.
@@ -186,7 +190,7 @@ impl Format for Redis {
     }
 
     fn counts_toward_totals(&self, payload: &[u8]) -> bool {
-        item::is_total(payload)
+        item::counts_toward_totals(payload)
     }
 
     fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
@@ -211,7 +215,12 @@ impl Format for Redis {
     }
 
     fn hides_others(&self, record: &Record) -> bool {
-        State::decode(record, 0).is_ok_and(|state| !state.hidden_dots().is_empty())
+        State::decode(record, 0).is_ok_and(|state| prune::hides_others(&state))
+    }
+
+    fn baseline_dots(&self, record: &Record, now_ms: u64) -> DotSet {
+        let state = State::decode(record, 0);
+        state.map_or_else(|_| DotSet::new(), |it| prune::baseline_dots(&it, now_ms))
     }
 }
 
@@ -241,41 +250,4 @@ pub fn latest_epoch_ms(record: &Record) -> Result<u64, DecodeError> {
 #[must_use]
 pub fn delete() -> KeyCommand {
     KeyCommand::parse("DEL").expect("the table has this command")
-}
-
-/// Returns the items that can be pruned once all replicas have the same record.
-fn prunable_dots(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
-    let state = State::decode(record, 0)?;
-    let mut removed = DotSet::new();
-    let is_old = |ms: u64| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms;
-    let others = state
-        .items
-        .iter()
-        .map(|stored| stored.item)
-        .filter(|item| item.content != RedisItemPayload::DeleteMarker);
-    let ends_together = state.expires_uniformly();
-    let highest_of_others = others.map(|item| item.low_water_mark).max().unwrap_or(0);
-    for stored in &state.items {
-        let low_water_mark = stored.item.low_water_mark;
-        let is_needed = match stored.item.content {
-            RedisItemPayload::DeleteMarker => {
-                !is_old(began_ms(low_water_mark)) && low_water_mark > highest_of_others
-            }
-            RedisItemPayload::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
-            _ => stored.is_visible || !ends_together,
-        };
-        // Prune expired items that arrived after their expiry entry was deleted. Garbage collection
-        // would miss them, because it finds items through that entry.
-        let is_late = state.is_orphaned(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
-        if is_late || !is_needed {
-            removed.insert_range(stored.sibling.range);
-        }
-    }
-    for sibling in state.unused_expiries() {
-        if is_old(sibling.expiry.since_ms()) {
-            removed.insert_range(sibling.range);
-        }
-    }
-    removed.join(&state.hidden_dots());
-    Ok(removed)
 }

@@ -8,7 +8,7 @@
 
 use quorate_causal::{DotSet, Record};
 
-use super::item::{Item, RedisItemPayload, is_removal};
+use super::item::{Item, RedisItemPayload, counts_toward_totals, is_removal};
 
 /// Strips the data from the items with these dots, all of which must have expired. Returns
 /// `None` if this saves fewer than `saved_min` bytes, or if the record is not of kind `redis`.
@@ -17,7 +17,10 @@ pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) 
     let mut saved = 0;
     for (sibling, end_ms) in record.live_with_deadlines() {
         let mut sibling = sibling.clone();
-        let has_data = !sibling.is_expiry() && !is_removal(&sibling.payload);
+        // The unreachable replica may have continued the total. This version is subtracted then.
+        let may_be_baseline =
+            sibling.expiry.written_ms() > 0 && counts_toward_totals(&sibling.payload);
+        let has_data = !sibling.is_expiry() && !is_removal(&sibling.payload) && !may_be_baseline;
         if has_data && expired.contains(sibling.range.dot) {
             let stripped = Item {
                 end_ms,

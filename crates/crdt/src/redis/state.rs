@@ -1,14 +1,5 @@
 //! Conflict resolution on read: materializes a Redis value from its stored fields and elements
 //! (*items*). Each item belongs to one incarnation of the key, its *epoch*.
-//!
-//! An item is
-//!
-//! - *hidden* if a later `SET` or `DEL` has replaced its epoch, or if its epoch has no known expiry
-//!   time and a later epoch expired before the latest one started,
-//! - *expired* if the expiry time of its epoch has passed, or if the epoch has lost data,
-//! - *current* otherwise,
-//! - *visible* if it is current, has content, and is not replaced by another current item. Delete
-//!   markers and removed fields have no content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,70 +9,34 @@ use quorate_redis::RedisValue;
 
 use super::cell::{Assignment, Cell, StoredTotal};
 use super::epoch::began_ms;
-use super::item::{FieldName, Item, RedisItemPayload, decode_epoch};
+use super::item::{
+    FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, Reset, decode_epoch,
+};
+use super::visibility::{
+    EndSource, ExpiryEntry, StoredItem, hide_before, hide_replaced, hide_reset, mark_expired,
+};
 use crate::base::context::CausalContext;
 use crate::base::expiry::{CrdtExpiry, has_expired, latest_expiry_ms};
 use crate::base::timestamp::Timestamp;
+use crate::base::totals::{TotalVersion, TotalVersions};
 
 /// The decoded items of a record, with the state of their epochs.
 pub(super) struct State<'a> {
     /// The decoded items, in ascending dot order.
     pub(super) items: Vec<StoredItem<'a>>,
-    /// The expiry entries as (epoch, sibling, expiry time), sorted by epoch.
-    expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
+    /// The expiry entries, sorted by epoch.
+    pub(super) expiries: Vec<ExpiryEntry<'a>>,
+    /// The removals of totals. They belong to no epoch, and are not among the `items`.
+    pub(super) resets: Vec<(&'a Sibling, Reset<'a>)>,
     /// All epochs below this one have been deleted.
     pub(super) low_water_mark: u64,
-    /// The newest epoch that had expired by the time the latest epoch started. Earlier epochs
-    /// without an expiry time count as expired too, because a node may have written to one before
-    /// learning of its TTL.
-    last_ended: u64,
+    /// The newest epoch that had expired by the time the latest epoch started, or 0.
+    pub(super) last_ended: u64,
     /// The latest known epoch.
     pub(super) latest: u64,
     /// The last-writer-wins cell of each hash field or sorted set member. The key `None` holds a
     /// string value.
     cells: BTreeMap<Option<FieldName<'a>>, Cell<'a>>,
-}
-
-pub(super) struct StoredItem<'a> {
-    pub(super) sibling: &'a Sibling,
-    pub(super) item: Item<'a>,
-    /// When the item's epoch expires, in milliseconds since the Unix epoch.
-    end_ms: Option<u64>,
-    is_expired: bool,
-    /// Whether a later epoch hides the item.
-    is_hidden: bool,
-    /// Whether the item is part of the client-visible value.
-    pub(super) is_visible: bool,
-}
-
-impl<'a> RedisItemPayload<'a> {
-    /// The field or member to which an item belongs.
-    pub(super) fn field(&self) -> Option<FieldName<'a>> {
-        match self {
-            RedisItemPayload::Field(_, name, _) => Some(*name),
-            RedisItemPayload::Total(added) => added.field,
-            _ => None,
-        }
-    }
-
-    /// Returns the time at which the item's field was assigned, or the default for other items.
-    pub(super) fn timestamp(&self) -> Timestamp {
-        match self {
-            RedisItemPayload::Field(timestamp, ..) => *timestamp,
-            RedisItemPayload::Total(added) => added.base,
-            _ => Timestamp::default(),
-        }
-    }
-
-    /// Whether the item has content, which delete markers and removed fields lack.
-    pub(super) fn is_data(&self) -> bool {
-        !matches!(
-            self,
-            RedisItemPayload::DeleteMarker
-                | RedisItemPayload::NoData
-                | RedisItemPayload::Field(_, _, None)
-        )
-    }
 }
 
 impl<'a> State<'a> {
@@ -90,43 +45,39 @@ impl<'a> State<'a> {
     pub(super) fn decode(record: &'a Record, now_ms: u64) -> Result<Self, DecodeError> {
         let mut state = State {
             items: Vec::with_capacity(record.live().len()),
-            expiries: Vec::new(),
+            expiries: expiry_entries(record)?,
+            resets: Vec::new(),
             low_water_mark: 0,
             last_ended: 0,
             latest: 0,
             cells: BTreeMap::new(),
         };
-        let has_expiry: BTreeSet<u64> = record
-            .expiries()
-            .map(decode_epoch)
-            .collect::<Result<_, _>>()?;
         for (sibling, end_ms) in record.live_with_deadlines() {
-            let epoch = decode_epoch(sibling)?;
-            state.latest = state.latest.max(epoch);
+            state.latest = state.latest.max(decode_epoch(sibling)?);
             if sibling.is_expiry() {
-                state.expiries.push((epoch, sibling, end_ms));
                 continue;
             }
             let item = Item::decode(sibling)?;
-            let end_ms = if has_expiry.contains(&epoch) {
-                end_ms
-            } else {
-                item.end_ms
-            };
+            if let RedisItemPayload::Reset(reset) = item.content {
+                state.resets.push((sibling, reset));
+                continue;
+            }
             state.low_water_mark = state.low_water_mark.max(item.low_water_mark);
-            state.items.push(StoredItem {
-                sibling,
-                item,
-                end_ms,
-                is_expired: has_expired(end_ms, now_ms),
-                is_hidden: false,
-                is_visible: false,
-            });
+            let entry = state.epoch_end(item.epoch);
+            state
+                .items
+                .push(StoredItem::new(sibling, item, end_ms, entry));
         }
-        state.expiries.sort_by_key(|(epoch, ..)| *epoch);
-        state.expire_stripped_epochs();
-        state.hide_superseded_epochs(&has_expiry);
-        state.fill_cells();
+        hide_replaced(&mut state.items, state.low_water_mark);
+        let mut expiries = state.expiries.iter();
+        if let Some(ended) = expiries.rfind(|it| has_expired(it.end_ms, began_ms(state.latest))) {
+            state.last_ended = ended.epoch;
+            hide_before(&mut state.items, ended);
+        }
+        hide_reset(&mut state.items, &state.resets);
+        mark_expired(&mut state.items, now_ms);
+        state.add_assignments();
+        state.add_totals();
         for stored in &mut state.items {
             let dot = stored.sibling.range.dot;
             let content = &stored.item.content;
@@ -144,63 +95,54 @@ impl<'a> State<'a> {
         Ok(state)
     }
 
-    fn stripped_items(&self) -> impl Iterator<Item = &StoredItem<'a>> {
-        self.items
-            .iter()
-            .filter(|stored| stored.item.content == RedisItemPayload::NoData)
-    }
-
-    /// Marks epochs whose data was deleted as expired, even if their expiry time has since been
-    /// extended.
-    fn expire_stripped_epochs(&mut self) {
-        let epochs: BTreeSet<u64> = self
-            .stripped_items()
-            .map(|stored| stored.item.epoch)
-            .collect();
-        for stored in &mut self.items {
-            stored.is_expired |= epochs.contains(&stored.item.epoch);
-        }
-    }
-
-    fn hide_superseded_epochs(&mut self, has_expiry: &BTreeSet<u64>) {
-        let began_ms = began_ms(self.latest);
-        let ended = self
-            .expiries
-            .iter()
-            .filter(|(_, _, end_ms)| has_expired(*end_ms, began_ms));
-        self.last_ended = ended.map(|(epoch, ..)| *epoch).max().unwrap_or(0);
-        for stored in &mut self.items {
-            let epoch = stored.item.epoch;
-            stored.is_hidden = epoch < self.low_water_mark
-                || (epoch < self.last_ended && !has_expiry.contains(&epoch));
-        }
-    }
-
-    fn fill_cells(&mut self) {
+    fn add_assignments(&mut self) {
         for stored in self.items.iter().filter(|stored| stored.is_current()) {
-            let sibling = stored.sibling;
-            let epoch = stored.item.epoch;
-            let field = stored.item.content.field();
             let (timestamp, text) = match stored.item.content {
-                RedisItemPayload::String(text) => (start_timestamp(epoch), Some(text)),
+                RedisItemPayload::String(text) => (start_timestamp(stored.item.epoch), Some(text)),
                 RedisItemPayload::Field(timestamp, _, text) => (timestamp, text),
-                RedisItemPayload::Total(added) => {
-                    let sum = StoredTotal {
-                        sibling,
-                        epoch,
-                        added,
-                    };
-                    self.cells.entry(field).or_default().add(sum);
-                    continue;
-                }
                 _ => continue,
             };
             let new = Assignment {
                 timestamp,
-                sibling,
+                sibling: stored.sibling,
                 text,
             };
+            let field = stored.item.content.field();
             self.cells.entry(field).or_default().assign(new);
+        }
+    }
+
+    /// Adds the totals to their cells, without the increments of their ended or reset versions.
+    fn add_totals(&mut self) {
+        let mut ended: TotalVersions<IncrementValue> = TotalVersions::default();
+        let mut end = |dot: Dot, total: &IncrementTotal<'_>| {
+            let version = TotalVersion {
+                through: dot.counter,
+                sum: total.amount,
+            };
+            ended.insert_if_newer(total.first_dot(dot), version);
+        };
+        for (_, reset) in &self.resets {
+            end(reset.dot, &reset.total);
+        }
+        let mut counted = Vec::new();
+        for stored in &self.items {
+            let RedisItemPayload::Total(added) = stored.item.content else {
+                continue;
+            };
+            let cell = self.cells.get(&added.field);
+            if stored.is_current()
+                && cell.is_none_or(|cell| cell.is_followed_by(stored.sibling, &added))
+            {
+                counted.push(StoredTotal::new(stored.sibling, stored.item.epoch, added));
+            } else {
+                end(stored.sibling.range.dot, &added);
+            }
+        }
+        for total in counted {
+            if let Some(rest) = total.without(&ended) {
+                self.cells.entry(rest.added.field).or_default().add(rest);
+            }
         }
     }
 
@@ -230,10 +172,13 @@ impl<'a> State<'a> {
     }
 
     /// Returns the epoch to which updates of the current value are written. If several epochs are
-    /// visible, this is the one that expires last.
+    /// visible, this is the one that expires last. `None` if only survivors are visible, because
+    /// their epochs are deleted.
     pub(super) fn epoch_for_updates(&self) -> Option<u64> {
-        let last = self.visible().max_by_key(|stored| stored.expiry_order());
-        last.map(|stored| stored.item.epoch)
+        self.visible()
+            .filter(|stored| stored.item.epoch >= self.low_water_mark)
+            .max_by_key(|stored| stored.expiry_order())
+            .map(|stored| stored.item.epoch)
     }
 
     /// Whether a `DEL` would have nothing to remove. Returns `false` for an expired value, because
@@ -242,39 +187,51 @@ impl<'a> State<'a> {
         self.expiries.is_empty() && self.delete_markers().count() == self.items.len()
     }
 
-    /// Returns the items that later epochs hide, and the expiry entries of deleted epochs.
+    /// Returns the items that later epochs hide, and the expiry entries of deleted epochs without
+    /// survivors.
     pub(super) fn hidden_dots(&self) -> DotSet {
-        let items = self
+        let hidden = self.items.iter().filter(|stored| stored.is_hidden);
+        let surviving: BTreeSet<u64> = self
             .items
             .iter()
-            .filter(|stored| stored.is_hidden)
-            .map(|stored| stored.sibling.range);
+            .filter(|stored| stored.item.epoch < self.low_water_mark && !stored.is_hidden)
+            .map(|stored| stored.item.epoch)
+            .collect();
         let expiries = self
             .expiries
             .iter()
-            .filter(|(epoch, ..)| *epoch < self.low_water_mark)
-            .map(|(_, sibling, _)| sibling.range);
-        items.chain(expiries).collect()
+            .filter(|entry| entry.epoch < self.low_water_mark && !surviving.contains(&entry.epoch))
+            .map(|entry| entry.sibling.range);
+        hidden.map(|it| it.sibling.range).chain(expiries).collect()
     }
 
+    /// Returns the dots of all items and expiry entries.
     pub(super) fn all_dots(&self) -> DotSet {
         let items = self.items.iter().map(|stored| stored.sibling.range);
-        let expiries = self.expiries.iter().map(|(_, sibling, _)| sibling.range);
+        let expiries = self.expiries.iter().map(|entry| entry.sibling.range);
         items.chain(expiries).collect()
     }
 
-    /// Returns the dots of the epochs that have expired at `now_ms` and had expired before the
-    /// latest epoch started. Removing them keeps a rate limiter's record from growing with each
-    /// window.
-    pub(super) fn expired_dots(&self, now_ms: u64) -> DotSet {
+    /// Returns the items and expiry entries that have expired at `now_ms`, with their epochs.
+    pub(super) fn expired(&self, now_ms: u64) -> impl Iterator<Item = (u64, &'a Sibling)> {
         let items = self
             .items
             .iter()
-            .map(|stored| (stored.item.epoch, stored.sibling, stored.end_ms));
-        items
-            .chain(self.expiries.iter().copied())
-            .filter(|(epoch, _, end_ms)| *epoch < self.last_ended && has_expired(*end_ms, now_ms))
-            .map(|(_, sibling, _)| sibling.range)
+            .filter(move |stored| has_expired(stored.end_ms, now_ms))
+            .map(|stored| (stored.item.epoch, stored.sibling));
+        let expiries = self
+            .expiries
+            .iter()
+            .filter(move |entry| has_expired(entry.end_ms, now_ms))
+            .map(|entry| (entry.epoch, entry.sibling));
+        items.chain(expiries)
+    }
+
+    /// Returns the epochs that have current late items.
+    pub(super) fn late_epochs(&self) -> BTreeSet<u64> {
+        self.current()
+            .filter(|stored| stored.end_source == EndSource::LateItem)
+            .map(|stored| stored.item.epoch)
             .collect()
     }
 
@@ -287,19 +244,20 @@ impl<'a> State<'a> {
         timestamps.max().unwrap_or_default()
     }
 
-    /// All expiry times that are stored for an epoch.
-    pub(super) fn epoch_expiries(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
-        let first = self.expiries.partition_point(|(other, ..)| *other < epoch);
-        self.expiries[first..]
-            .iter()
-            .take_while(move |(other, ..)| *other == epoch)
-            .map(|(_, sibling, _)| *sibling)
+    fn entries_of(&self, epoch: u64) -> &[ExpiryEntry<'a>] {
+        let first = self.expiries.partition_point(|entry| entry.epoch < epoch);
+        let end = self.expiries.partition_point(|entry| entry.epoch <= epoch);
+        &self.expiries[first..end]
     }
 
-    /// Whether an expired item arrived after its epoch's expiry entry had been deleted.
-    pub(super) fn is_orphaned(&self, stored: &StoredItem<'a>, now_ms: u64) -> bool {
-        self.epoch_expiries(stored.item.epoch).next().is_none()
-            && has_expired(stored.item.end_ms, now_ms)
+    /// Returns an expiry entry of an epoch. All of them have the same deadline.
+    pub(super) fn epoch_end(&self, epoch: u64) -> Option<&ExpiryEntry<'a>> {
+        self.entries_of(epoch).first()
+    }
+
+    /// All expiry times that are stored for an epoch.
+    pub(super) fn epoch_expiries(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
+        self.entries_of(epoch).iter().map(|entry| entry.sibling)
     }
 
     /// Returns the expiry entries whose epochs have no items.
@@ -308,8 +266,8 @@ impl<'a> State<'a> {
         let unused = self
             .expiries
             .iter()
-            .filter(move |(epoch, ..)| !used.contains(epoch));
-        unused.map(|(_, sibling, _)| *sibling)
+            .filter(move |entry| !used.contains(&entry.epoch));
+        unused.map(|entry| entry.sibling)
     }
 
     /// Returns the value's expiry time in milliseconds since the Unix epoch. `None` if it has no
@@ -342,7 +300,7 @@ impl<'a> State<'a> {
             .filter(|stored| stored.item.content != RedisItemPayload::DeleteMarker);
         let mut ends = items.map(|stored| stored.end_ms);
         let first = ends.next();
-        ends.all(|end| Some(end) == first) && self.stripped_items().next().is_none()
+        ends.all(|end| Some(end) == first) && !self.items.iter().any(StoredItem::is_stripped)
     }
 
     /// Returns the dots of the visible items.
@@ -445,15 +403,21 @@ fn collect_matching<'a, T: FromIterator<Bytes>>(
     Some(elements.collect())
 }
 
-impl StoredItem<'_> {
-    fn is_current(&self) -> bool {
-        !self.is_expired && !self.is_hidden
+/// Returns the expiry entries of a record, sorted by epoch.
+fn expiry_entries(record: &Record) -> Result<Vec<ExpiryEntry<'_>>, DecodeError> {
+    let mut entries = Vec::new();
+    if record.expiries().next().is_none() {
+        return Ok(entries);
     }
-
-    /// Returns a sort key that orders epochs by expiry time.
-    fn expiry_order(&self) -> (u64, u64) {
-        (self.end_ms.unwrap_or(u64::MAX), self.item.epoch)
+    for (sibling, end_ms) in record.live_with_deadlines().filter(|(s, _)| s.is_expiry()) {
+        entries.push(ExpiryEntry {
+            epoch: decode_epoch(sibling)?,
+            sibling,
+            end_ms,
+        });
     }
+    entries.sort_by_key(|entry| entry.epoch);
+    Ok(entries)
 }
 
 /// Returns the earliest timestamp that a write in this epoch can have.

@@ -90,10 +90,11 @@ struct Replica {
 
 impl Replica {
     fn run(&mut self, commands: &[&KeyCommand], now_ms: u64) -> Vec<Reply> {
+        let actor = Actor(self.actor);
         let mut next_dot = || {
             self.last_counter += 1;
             DotRange::single(Dot {
-                actor: Actor(self.actor),
+                actor,
                 counter: self.last_counter,
             })
         };
@@ -104,7 +105,9 @@ impl Replica {
             is_conditional: false,
             clock: &DotSet::new(),
             marks_absent: false,
-            sync_state: crate::SyncState::All,
+            sync_state: crate::SyncState::SYNCED,
+            stores_write_times: true,
+            actor: Some(actor),
             now_ms,
             random: self.actor as u16,
             not_before_ms: 0,

@@ -8,16 +8,26 @@ use quorate_causal::{Dot, DotRange, DotSet, Expiry, ExpiryTime, Record, Sibling}
 use quorate_redis::{ChangeSet, FieldChange, RedisValue, Score, ValueBuffer};
 
 use super::cell::{Cell, fingerprint};
-use super::epoch;
+use super::epoch::{self, began_ms};
 use super::item::{
-    FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, encode_score,
+    FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, decode_epoch, encode_score,
     epoch_to_incarnation_id,
 };
+use super::resets::{new_resets, reset_item, unused_resets};
 use super::state::{State, start_timestamp};
 use crate::base::retention::RetentionBudget;
-use crate::base::shared_expiry::{SharedExpiry, evict_oldest_expiries};
+use crate::base::shared_expiry::{
+    SharedExpiry, evict_oldest_expiries, latest_written_ms, values_known_to_lost_replica,
+};
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{NextDot, WriteContext};
+
+/// Whether these changes replace or remove a value, field or member, and so its totals.
+pub(super) fn replaces_numbers(changes: &ChangeSet) -> bool {
+    let mut fields = changes.fields.values();
+    changes.is_renewed
+        || fields.any(|change| matches!(change, FieldChange::Assigned | FieldChange::Removed))
+}
 
 pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,
@@ -50,18 +60,20 @@ impl<'a, 'n> Writer<'a, 'n> {
     ) -> Self {
         let now_ms = inputs.now_ms;
         let is_renewed = buffer.changes().is_renewed;
-        // If the write replaces the whole value, ignore a latest epoch that a clock jump put far in
-        // the future. The new epoch then follows the local clock.
-        let latest = if is_renewed && start_timestamp(state.latest).is_ahead(now_ms) {
-            0
-        } else {
-            state.latest
-        };
+        let mut latest = state.latest;
+        if is_renewed {
+            // Follow all known items, even those of a node whose clock is ahead. Ignore a time that
+            // a clock jump put far in the future: the new epoch then follows the local clock.
+            let written_ms = latest_written_ms(state.items.iter().map(|stored| stored.sibling));
+            let known = [latest, epoch::first_at(written_ms)].into_iter();
+            let plausible = known.filter(|epoch| !start_timestamp(*epoch).is_ahead(now_ms));
+            latest = plausible.max().unwrap_or(0);
+        }
         let next = epoch::after(latest, now_ms, inputs.random);
         let (epoch, low_water_mark) = match state.epoch_for_updates() {
             _ if is_renewed => (next, next),
             Some(current) if !buffer.changes().has_begun => (current, state.low_water_mark),
-            // The key has no value, or the commands emptied it, so start a new epoch.
+            // The key has no value or only survivors, or the commands emptied it.
             _ => (next, state.low_water_mark),
         };
         Writer {
@@ -102,7 +114,11 @@ impl<'a, 'n> Writer<'a, 'n> {
         if !self.live.is_empty() {
             self.remove_hidden();
         }
+        self.detach_late_items();
         self.write_expiries();
+        if self.inputs.stores_write_times {
+            self.write_resets();
+        }
         Record::from_parts(self.live, self.removed)
     }
 
@@ -112,16 +128,64 @@ impl<'a, 'n> Writer<'a, 'n> {
             return;
         }
         self.removed.join(&self.state.hidden_dots());
+        // Remove the epochs that had expired before the latest one started, so that the record of a
+        // rate limiter does not grow with each window.
+        let mut ended: Vec<&Sibling> = self
+            .state
+            .expired(self.inputs.now_ms)
+            .filter(|(epoch, _)| *epoch < self.state.last_ended)
+            .map(|(_, sibling)| sibling)
+            .collect();
+        let mut unused: Vec<&Sibling> = self.state.unused_expiries().collect();
+        let kept = values_known_to_lost_replica(
+            ended.iter().chain(&unused).copied(),
+            |sibling| decode_epoch(sibling).map_or(0, began_ms),
+            self.inputs.sync_state,
+        );
+        ended.retain(|sibling| !kept.contains(&sibling.value_name()));
+        unused.retain(|sibling| !kept.contains(&sibling.value_name()));
         self.removed
-            .join(&self.state.expired_dots(self.inputs.now_ms));
+            .join(&ended.iter().map(|sibling| sibling.range).collect());
         // Remove the delete markers. They are redundant, because the new items record which epochs
         // were deleted (the low-water mark).
         for marker in self.state.delete_markers() {
             self.removed.insert_range(marker.range);
         }
         self.evict_removed_field_markers();
-        let unused = self.state.unused_expiries().collect();
         evict_oldest_expiries(unused, Sibling::value_name, &mut self.removed);
+    }
+
+    /// Removes what has expired in the epochs of late items. A new expiry time for the late items
+    /// would otherwise extend it too.
+    fn detach_late_items(&mut self) {
+        let epochs = self.state.late_epochs();
+        if epochs.is_empty() {
+            return;
+        }
+        let expired = self.state.expired(self.inputs.now_ms);
+        let ended = expired.filter(|(epoch, _)| epochs.contains(epoch));
+        self.removed
+            .join(&ended.map(|(_, sibling)| sibling.range).collect());
+    }
+
+    /// Stores resets for the removed totals, and drops the resets that no replica needs.
+    fn write_resets(&mut self) {
+        if self.removed.is_empty() {
+            return;
+        }
+        let resets = new_resets(self.state, &self.removed, self.inputs);
+        // An index loads all resets only for the first kind of write, and never serves the second.
+        let has_all_resets = replaces_numbers(self.buffer.changes())
+            || self.state.current().count() < self.state.items.len();
+        if !resets.is_empty() && has_all_resets {
+            let unused = unused_resets(self.state, &self.removed).into_iter();
+            let stable = unused.filter(|(_, reset)| reset.is_stable(self.inputs));
+            self.removed
+                .join(&stable.map(|(sibling, _)| sibling.range).collect());
+        }
+        for reset in resets {
+            self.live.push(reset_item(reset, (self.next_dot)()));
+        }
     }
 
     /// Evicts the oldest removed-field markers that exceed the budget, along with the items they
@@ -172,10 +236,17 @@ impl<'a, 'n> Writer<'a, 'n> {
             end_ms: self.buffer.expires_ms(),
             content,
         };
+        // Only additions can survive a `SET` or `DEL`. A string is a `SET` itself.
+        let is_addition = content.is_data() && !matches!(content, RedisItemPayload::String(_));
+        let written_ms = if is_addition {
+            self.inputs.written_ms()
+        } else {
+            0
+        };
         self.live.push(Sibling {
             range,
             payload: item.payload(),
-            expiry: Expiry::for_item(epoch_to_incarnation_id(self.epoch)),
+            expiry: Expiry::for_item(epoch_to_incarnation_id(self.epoch)).written_at(written_ms),
         });
     }
 
@@ -237,9 +308,10 @@ impl<'a, 'n> Writer<'a, 'n> {
                 had_totals.remove(&name);
             }
         }
-        // Mark these fields as removed, because another node may be incrementing them concurrently.
+        // Without resets, mark these fields as removed, because another node may be incrementing
+        // them concurrently.
         for name in had_totals {
-            if self.retention_budget.take(name.bytes.len()) {
+            if !self.inputs.stores_write_times && self.retention_budget.take(name.bytes.len()) {
                 self.put(RedisItemPayload::Field(self.timestamp, name, None));
             }
         }
@@ -362,6 +434,8 @@ impl<'a, 'n> Writer<'a, 'n> {
             let dot = total.sibling.range.dot;
             total.epoch == self.epoch
                 && dot.actor == range.dot.actor
+                && !total.is_reduced
+                && total.added.base >= base
                 && self.inputs.own.find(dot).is_some()
         });
         if let Some(own) = own {
@@ -369,7 +443,9 @@ impl<'a, 'n> Writer<'a, 'n> {
                 amount: own.added.amount.plus(by),
                 ..own.added
             };
-            self.removed_unsorted.push(own.sibling.range);
+            let versions = own.baseline.into_iter().chain([own.sibling]);
+            self.removed_unsorted
+                .extend(self.inputs.replaced_versions(versions));
         }
         let replaced = own.map(|own| own.sibling.range.dot);
         let is_retained = |dot: &Dot| Some(*dot) != replaced && !self.removed.contains(*dot);
@@ -384,33 +460,53 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn write_expiries(&mut self) {
-        let buffer = self.buffer;
-        let inputs = self.inputs;
-        if buffer.value().is_none() {
+        let changes = self.buffer.changes();
+        let end_ms = self.buffer.expires_ms();
+        if self.buffer.value().is_none() {
             return;
         }
-        if self.is_new {
-            if buffer.expires_ms().is_some() {
-                let first = ExpiryTime::new(buffer.expires_ms());
-                let new = SharedExpiry::new(epoch_to_incarnation_id(self.epoch), []);
-                self.live
-                    .push(new.build_sibling(first, inputs, self.next_dot));
+        let is_first_write = self.is_new && !self.live.is_empty() && end_ms.is_some();
+        if !is_first_write && !changes.has_new_end {
+            return;
+        }
+        let known = self.state.items.iter().map(|stored| stored.sibling);
+        let written_ms = latest_written_ms(known.chain(&self.live));
+        if is_first_write {
+            let shared = SharedExpiry::new(epoch_to_incarnation_id(self.epoch), [], written_ms);
+            let first = shared.build_sibling(ExpiryTime::new(end_ms), self.inputs, self.next_dot);
+            self.live.push(first);
+        }
+        if changes.has_new_end && !changes.is_renewed && !changes.has_begun {
+            for epoch in self.state.epochs() {
+                self.write_expiry(epoch, written_ms);
             }
-            return;
         }
-        if !buffer.changes().has_new_end {
-            return;
+    }
+
+    /// Changes the expiry time of an epoch. `written_ms` is the latest write time of any item.
+    fn write_expiry(&mut self, epoch: u64, written_ms: u64) {
+        let stored = self.state.epoch_expiries(epoch);
+        let stored = stored.filter(|entry| !self.removed.contains(entry.range.dot));
+        let shared = SharedExpiry::new(epoch_to_incarnation_id(epoch), stored, written_ms);
+        let time = shared
+            .current()
+            .unwrap_or_default()
+            .changed(self.buffer.expires_ms());
+        // A replica that is out of contact may delete the value and its expiry time. The survivors
+        // keep the new time only if it has a new dot.
+        let may_be_deleted = written_ms > 0 && self.inputs.sync_state.lost_contact_ms.is_some();
+        let new = if may_be_deleted {
+            shared.build_sibling_at((self.next_dot)(), time, self.inputs)
+        } else {
+            shared.build_sibling(time, self.inputs, self.next_dot)
+        };
+        // That replica may also extend the oldest entry.
+        for range in shared
+            .superseded_by(new.range.dot)
+            .skip(usize::from(may_be_deleted))
+        {
+            self.removed.insert_range(range);
         }
-        for epoch in self.state.epochs() {
-            let shared = SharedExpiry::new(
-                epoch_to_incarnation_id(epoch),
-                self.state.epoch_expiries(epoch),
-            );
-            let current = shared.current().unwrap_or_default();
-            let new =
-                shared.build_sibling(current.changed(buffer.expires_ms()), inputs, self.next_dot);
-            shared.remove_superseded(new.range.dot, &mut self.removed);
-            self.live.push(new);
-        }
+        self.live.push(new);
     }
 }

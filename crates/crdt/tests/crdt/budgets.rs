@@ -5,11 +5,11 @@ use std::ops::Range;
 use quorate_causal::Record;
 use quorate_crdt::datatypes::duplicate_bytes;
 use quorate_crdt::{
-    Kind, Operation, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, SyncState, Value, ValueKind,
-    WriteError, operation_ids, totals_bytes,
+    Kind, LONG_RETENTION_MS, Operation, REMEMBERED_MS, SyncState, Value, ValueKind, WriteError,
+    operation_ids, totals_bytes,
 };
 
-use crate::common::{Replica, START_MS, Write, add, at, named, plain};
+use crate::common::{Replica, START_MS, Write, add, at, named, plain, uuid_v7};
 
 const EXPIRED_MS: u64 = START_MS + REMEMBERED_MS + 1_000;
 
@@ -19,7 +19,15 @@ fn increments(fields: Range<usize>, id: u64) -> Write {
         .map(|field| (field, Operation::Increment(1)))
         .collect();
     let remove = Vec::new();
-    named(Operation::Update { update, remove }, &id.to_string())
+    // The timestamp is in the future, so that the id is never too old.
+    named(
+        Operation::Update { update, remove },
+        &uuid_v7(2 * START_MS, id),
+    )
+}
+
+fn order(number: u64) -> Write {
+    named(increments(0..1, 0).operation, &format!("order {number}"))
 }
 
 fn update(replica: &mut Replica, write: &Write, now_ms: u64) -> Result<Record, WriteError> {
@@ -126,22 +134,30 @@ fn expired_ids_of_other_fields_and_actors_cause_no_rejection() {
 }
 
 #[test]
-fn a_replica_that_is_behind_evicts_only_the_oldest_ids_and_only_at_the_budget() {
+fn a_cut_off_replica_evicts_the_newest_ids_and_only_at_the_budget() {
     let mut replica = Replica::new(0);
-    replica.sync_state = SyncState::Behind;
+    replica.cut_off(START_MS);
     replica.limits.id_bytes_max = 8_000;
     for id in 0..1_000 {
         count(&mut replica, id..id + 1, START_MS + id * REMEMBERED_MS);
         assert!(replica.record.encode().len() < 8_200);
-        assert!(stored_ids(&replica) as u64 > id.min(400));
+        assert!(stored_ids(&replica) as u64 > id.min(300));
     }
-    count(&mut replica, 600..1_000, START_MS + 1_000 * REMEMBERED_MS);
+    count(&mut replica, 0..300, START_MS + 1_000 * REMEMBERED_MS);
     assert_eq!(first_field(&replica), 1_000);
 }
 
 #[test]
-fn ids_of_other_actors_are_pruned_only_in_sync_with_all_replicas() {
-    for (sync_state, expected) in [(SyncState::Majority, 101), (SyncState::All, 1)] {
+fn ids_are_pruned_only_once_all_replicas_have_them() {
+    let synced_before_outage = SyncState {
+        synced_ms: EXPIRED_MS - 10_000,
+        lost_contact_ms: Some(EXPIRED_MS),
+    };
+    for (sync_state, expected) in [
+        (SyncState::unknown(START_MS), 101),
+        (synced_before_outage, 1),
+        (SyncState::SYNCED, 1),
+    ] {
         let mut replica = Replica::new(0);
         replica.sync_state = sync_state;
         count(&mut replica, 0..100, START_MS);
@@ -151,10 +167,91 @@ fn ids_of_other_actors_are_pruned_only_in_sync_with_all_replicas() {
     }
 }
 
+/// One replica counts 30 operations and is cut off. The clients retry them at the other one, which
+/// stays busy for 50 hours.
+#[test]
+#[ignore = "slow"]
+fn retried_operations_count_once_after_a_weekend() {
+    const STEP_MS: u64 = 10_000;
+    const STEPS: u64 = 50 * 3_600_000 / STEP_MS;
+    for is_marked in [true, false] {
+        let [mut lost, mut busy] = [1, 2].map(Replica::new);
+        count(&mut lost, 0..30, START_MS);
+        busy.cut_off(START_MS + 3_000);
+        for id in 0..30 {
+            let retry = Write {
+                retry: is_marked,
+                ..increments(0..1, id)
+            };
+            update(&mut busy, &retry, START_MS + 5_000).unwrap();
+        }
+        for step in 1..=STEPS {
+            count(&mut busy, 100 + step..101 + step, START_MS + step * STEP_MS);
+        }
+        assert!(busy.record.encode().len() < 70_000);
+        busy.merge(&lost.record);
+        assert_eq!(first_field(&busy), i128::from(30 + STEPS));
+    }
+}
+
+#[test]
+fn an_id_that_is_no_uuid_v7_is_remembered_for_a_day() {
+    let mut replica = Replica::new(0);
+    update(&mut replica, &order(17), START_MS).unwrap();
+    count(&mut replica, 0..200, EXPIRED_MS);
+    count(&mut replica, 200..400, START_MS + LONG_RETENTION_MS - 1);
+    update(&mut replica, &order(17), START_MS + LONG_RETENTION_MS - 1).unwrap();
+    assert_eq!(first_field(&replica), 401);
+
+    count(&mut replica, 400..500, START_MS + 2 * LONG_RETENTION_MS);
+    assert_eq!(stored_ids(&replica), 100);
+}
+
+#[test]
+fn ids_that_are_no_uuid_v7_leave_room_for_those_that_are() {
+    let mut replica = Replica::new(0);
+    replica.limits.id_bytes_max = 4_000;
+    let rejected = (0..1_000)
+        .find_map(|id| update(&mut replica, &order(id), START_MS + id * REMEMBERED_MS).err())
+        .unwrap();
+    assert!(matches!(rejected, WriteError::TooManyIds { .. }));
+    assert!(rejected.to_string().contains("UUIDv7"));
+    let now_ms = START_MS + 500 * REMEMBERED_MS;
+    count(&mut replica, 0..50, now_ms);
+    update(&mut replica, &plain(Operation::Delete), now_ms).unwrap();
+}
+
+/// Removes the counter `f{field}` without a context.
+fn removal(field: usize) -> Write {
+    plain(Operation::Update {
+        update: [].into(),
+        remove: vec![format!("f{field}_counter").parse().unwrap()],
+    })
+}
+
+#[test]
+fn a_removal_is_kept_for_a_replica_that_is_cut_off() {
+    let [mut local, mut lost] = [1, 2].map(Replica::new);
+    count(&mut lost, 0..100, START_MS);
+    local.merge(&lost.record);
+    local.cut_off(START_MS + 1_000);
+    update(&mut local, &removal(0), START_MS + 2_000).unwrap();
+    for field in 1..1_500 {
+        let now_ms = START_MS + 60_000 * field as u64;
+        let increment = plain(increments(field..field + 1, 0).operation);
+        update(&mut local, &increment, now_ms).unwrap();
+        update(&mut local, &removal(field), now_ms).unwrap();
+    }
+    // The lost replica cannot know the later totals, so their removals are not all kept.
+    assert!(local.record.live().len() < 1_010);
+    count(&mut lost, 100..101, START_MS + 3_000);
+    local.merge(&lost.record);
+    assert_eq!(first_field(&local), 1);
+}
+
 #[test]
 fn retried_and_duplicated_ids_outlive_their_chunks() {
     let [mut local, mut remote] = [1, 2].map(Replica::new);
-    local.sync_state = SyncState::All;
     let retry = Write {
         retry: true,
         ..increments(0..1, 0)
@@ -189,7 +286,7 @@ fn count_twice(replicas: &mut [Replica; 2], round: u64, now_ms: u64) -> Result<(
 
 #[test]
 fn ids_of_duplicates_use_the_totals_budget_until_their_counter_is_removed() {
-    const ROUND_MS: u64 = 2 * RETRIED_OP_ID_RETENTION_MS;
+    const ROUND_MS: u64 = 2 * LONG_RETENTION_MS;
     let mut replicas = [1, 2].map(Replica::new);
     for replica in &mut replicas {
         replica.limits.id_bytes_max /= 1_000;
@@ -215,7 +312,6 @@ fn ids_of_duplicates_use_the_totals_budget_until_their_counter_is_removed() {
     let sent = delete.live().iter().map(|s| operation_ids(&s.payload));
     assert_eq!(sent.sum::<usize>(), ids);
     assert_eq!(duplicate_bytes(&remote.record), Ok(0));
-    remote.sync_state = SyncState::All;
     count(&mut remote, 1_000..1_100, now_ms);
     assert_eq!(first_field(&remote), 100);
     assert_eq!(stored_ids(&remote), ids + 100);
@@ -231,7 +327,7 @@ fn ids_of_duplicates_do_not_make_a_replica_that_is_behind_drop_other_ids() {
         count_twice(&mut replicas, round, START_MS).unwrap();
     }
     let [mut local, _] = replicas;
-    local.sync_state = SyncState::Behind;
+    local.cut_off(START_MS);
     local.limits.id_bytes_max = 4_000;
     let ids = stored_ids(&local);
     for id in 100..300 {
@@ -243,7 +339,7 @@ fn ids_of_duplicates_do_not_make_a_replica_that_is_behind_drop_other_ids() {
 #[test]
 fn scattered_retries_do_not_fill_the_budget_of_a_replica_that_is_behind() {
     let mut replica = Replica::new(0);
-    replica.sync_state = SyncState::Behind;
+    replica.cut_off(START_MS);
     replica.limits.id_bytes_max = 4_000;
     for id in 0..2_000 {
         let write = Write {

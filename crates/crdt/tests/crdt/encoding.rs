@@ -40,6 +40,7 @@ fn operations() -> Vec<Operation> {
 #[test]
 fn golden_bytes() {
     let mut a = Replica::new(7);
+    a.stores_write_times = false;
     let mut lines = Vec::new();
     for operation in operations() {
         let bytes = operation.encode();

@@ -4,8 +4,8 @@
 use quorate_causal::Record;
 use quorate_crdt::datatypes::obsolete;
 use quorate_crdt::{
-    Bound, DEFERRED_RETENTION_MS, Kind, Limits, OpId, Operation, REMEMBERED_MS,
-    RETRIED_OP_ID_RETENTION_MS, RETRY_MS, Value, WriteContext, WriteError, lww,
+    Bound, DEFERRED_RETENTION_MS, Kind, LONG_RETENTION_MS, Limits, OpId, Operation, REMEMBERED_MS,
+    RETRY_MS, Value, WriteContext, WriteError, lww,
 };
 
 use crate::common::{Replica, START_MS, Write, add, at, inputs, named, plain, remove, set};
@@ -168,7 +168,7 @@ fn a_retry_counts_once_after_an_outage_of_hours() {
     };
     write(&mut b, Kind::Counter, &again);
     a.restart(4);
-    let hours_later = START_MS + RETRIED_OP_ID_RETENTION_MS - 1;
+    let hours_later = START_MS + LONG_RETENTION_MS - 1;
     assert!(hours_later > START_MS + REMEMBERED_MS);
     for (replica, id) in [(&mut a, "18"), (&mut b, "19")] {
         let next = named(Operation::Increment(1), id);
@@ -305,7 +305,7 @@ fn a_deleted_counter_leaves_nothing_behind_after_a_day() {
             .is_empty()
     );
     for (now_ms, left) in [
-        (START_MS + DEFERRED_RETENTION_MS - 1, 1),
+        (START_MS + DEFERRED_RETENTION_MS - 1, 2),
         (START_MS + DEFERRED_RETENTION_MS, 0),
     ] {
         let over = obsolete(&a.record, true, now_ms).unwrap();
@@ -402,7 +402,7 @@ fn a_full_counter_rejects_operations_with_new_ids() {
         }
     };
     assert!(
-        matches!(rejection, WriteError::TooManyIds { limit: 1_000, .. }),
+        matches!(rejection, WriteError::TooManyIds { limit: 750, .. }),
         "{rejection}"
     );
     assert!(counted > 50, "{counted}");

@@ -204,7 +204,7 @@ impl AntiEntropy {
             cx.mark_region_synced(vnode, peer);
         }
         cx.timeouts.reset_backoff(peer, vnode);
-        cx.freshness.record_equal(vnode, peer, began);
+        cx.record_equal_replicas(vnode, peer, began);
         self.routine.remove((vnode, peer));
         if cx.peers.get(&peer).is_some_and(|p| p.up_since <= began) {
             self.reconnected.on_exchange_completed((vnode, peer));

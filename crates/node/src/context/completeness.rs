@@ -35,6 +35,7 @@ impl NodeContext {
         let own = self.own_vnodes();
         self.replica.mark_incomplete(&own);
         self.freshness.reset_all_recoveries();
+        self.replica.vnodes.abandon_sealed_actors();
         self.replica.disk.record_loss(before);
         self.update_member_state();
     }

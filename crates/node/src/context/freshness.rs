@@ -28,6 +28,8 @@ pub(crate) struct ReplicaFreshness {
     /// The start of the latest comparison that found a vnode equal to a peer's replica, or made
     /// them equal.
     last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
+    /// The rounds in which each vnode has been compared with all its other replicas.
+    rounds: SmallMap<VnodeId, SyncRounds>,
     /// For linearizable vnodes, the start of the latest completed exchange with a peer whose
     /// replica was intact (rule L5).
     exchanged_with_intact_at: SmallMap<(VnodeId, NodeId), Time>,
@@ -45,7 +47,54 @@ pub(crate) struct ReplicaFreshness {
     shed_window_start: Time,
 }
 
+/// Tracks *causal stability*: the time before which all replicas have all writes. That takes two
+/// rounds of comparisons. The first delivers the writes, and the second collects what the other
+/// replicas wrote until they had received them.
+#[derive(Clone, Copy, Debug)]
+struct SyncRounds {
+    /// The start of the earliest comparison in the last round, in milliseconds since the Unix
+    /// epoch. The monotonic clock would not do, because it may stand still during a suspension.
+    began_ms: u64,
+    ended: Time,
+    /// The `began_ms` of the round before the last, or 0.
+    stable_before_ms: u64,
+}
+
 impl ReplicaFreshness {
+    /// Returns when `vnode` last may have missed the writes of a peer that became reachable at
+    /// `peer_up_since`.
+    pub(super) fn missed_writes_at(
+        &self,
+        vnode: VnodeId,
+        peer_up_since: Option<Time>,
+    ) -> Option<Time> {
+        let missed_at = self.missed_writes_at.get(&vnode).copied();
+        peer_up_since.max(missed_at).max(self.resumed_at)
+    }
+
+    /// Returns the wall-clock time before which all writes to `vnode` are [stable](SyncRounds).
+    pub(super) fn stable_before_ms(&self, vnode: VnodeId) -> u64 {
+        self.rounds.get(&vnode).map_or(0, |it| it.stable_before_ms)
+    }
+
+    /// Returns when the current round began, if `vnode` has been compared with all `peers` since
+    /// the last one ended.
+    pub(super) fn completed_round(&self, vnode: VnodeId, peers: &[NodeId]) -> Option<Time> {
+        let compared = peers.iter().map(|peer| self.last_equal_at(vnode, *peer));
+        let last_ended = self.rounds.get(&vnode).map(|last| last.ended);
+        compared.min()?.filter(|began| Some(*began) >= last_ended)
+    }
+
+    /// Ends the round of `vnode` that began at the wall-clock time `began_ms`.
+    pub(super) fn end_round(&mut self, vnode: VnodeId, began_ms: u64, now: Time) {
+        let round = SyncRounds {
+            began_ms,
+            ended: now,
+            stable_before_ms: self.rounds.get(&vnode).map_or(0, |last| last.began_ms),
+        };
+        self.rounds.insert(vnode, round);
+    }
+
     /// Whether `vnode` has been compared with `peer` since it last may have missed the peer's
     /// writes. `peer_up_since` is when the peer last became reachable.
     pub(super) fn is_caught_up_with(
@@ -54,8 +103,7 @@ impl ReplicaFreshness {
         peer: NodeId,
         peer_up_since: Option<Time>,
     ) -> bool {
-        let missed_at = self.missed_writes_at.get(&vnode).copied();
-        self.last_equal_at(vnode, peer) >= peer_up_since.max(missed_at).max(self.resumed_at)
+        self.last_equal_at(vnode, peer) >= self.missed_writes_at(vnode, peer_up_since)
     }
 
     /// Whether this node has missed writes in bulk since it started.
@@ -158,8 +206,10 @@ impl ReplicaFreshness {
             .retain(|pair, _| pairs.contains(pair));
     }
 
-    /// Drops the missed-write times of all vnodes that are not in `sorted_vnodes`.
+    /// Drops the missed-write times and rounds of all vnodes that are not in `sorted_vnodes`.
     pub(crate) fn retain_vnodes(&mut self, sorted_vnodes: &[VnodeId]) {
+        self.rounds
+            .retain(|vnode, _| sorted_vnodes.binary_search(vnode).is_ok());
         self.missed_writes_at
             .retain(|vnode, _| sorted_vnodes.binary_search(vnode).is_ok());
     }

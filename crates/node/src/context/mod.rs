@@ -30,8 +30,11 @@ pub(crate) mod records;
 pub(crate) mod regions;
 pub(crate) mod replicas;
 mod reverts;
+mod runs;
 pub(crate) mod scheduler;
+mod stability;
 pub(crate) mod stream_page;
+mod succession;
 pub(crate) mod timeouts;
 mod tombstone_count;
 
@@ -67,10 +70,12 @@ use crate::context::parked::ParkedQueue;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::RegionTracker;
 use crate::context::reverts::RevertState;
+use crate::context::runs::PeerRuns;
 use crate::context::scheduler::Scheduler;
 use crate::context::timeouts::AdaptiveTimeouts;
 use crate::host_stats::{HostStats, LowDiskSpace};
 use crate::logging::WarningLimiter;
+use crate::replica::rows::seal::Ticket;
 use crate::replica::{Replica, VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -112,6 +117,8 @@ pub(crate) struct NodeContext {
     unforwarded_buckets: BTreeSet<String>,
     pub(crate) ledger: RequestLedger,
     revert: RevertState,
+    /// The ticket for the actor ids of the previous run, until its grantor has replied.
+    ticket: Option<Ticket>,
     pub(crate) host_stats: HostStats,
     pub(crate) clock_voters: ClockVoters,
     /// Tracks the skew between this node's wall clock and those of its peers.
@@ -144,6 +151,8 @@ pub(crate) struct Peer {
     /// The later of two times: when the peer became reachable, and when it last may have accepted
     /// writes without this node.
     pub(crate) up_since: Time,
+    /// When this node last lost its connection to the peer.
+    pub(crate) down_since: Time,
     /// When the peer's last reply arrived.
     pub(crate) replied_at: Time,
     /// How many times this node has lost its connection to the peer.
@@ -159,6 +168,7 @@ pub(crate) struct Peer {
     /// Backoff state for requesting the peer's bucket table: the earliest time of the next request,
     /// and the number of unanswered requests.
     pub(crate) table_retry: (Time, u32),
+    pub(crate) runs: PeerRuns,
     pub(crate) health: PeerHealth,
     /// The peer's recent response times.
     pub(crate) stats: PeerStats,
@@ -273,6 +283,7 @@ impl NodeContext {
             unforwarded_buckets: BTreeSet::new(),
             ledger: RequestLedger::new(RequestId(next_id)),
             revert: RevertState::default(),
+            ticket: None,
             host_stats: HostStats::default(),
             clock_voters: ClockVoters::default(),
             clocks: ClockSkewMonitor::default(),

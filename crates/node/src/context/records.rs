@@ -73,9 +73,10 @@ impl NodeContext {
             return Err(Rejection::Draining.into());
         }
         let last_dot = self.replica.last_created_dot(write.vnode);
+        let now_ms = self.replica.wall_clock().now_ms;
         let written = match self.write_as_replica_or_fallback(write) {
             // The search for a first TTL must not fail a write that succeeds without it.
-            Err(LocalWriteError::Rejected(_)) if write.discard_first_ttl_reads() => {
+            Err(LocalWriteError::Rejected(_)) if write.discard_first_ttl_reads(now_ms) => {
                 self.write_as_replica_or_fallback(write)
             }
             result => result,

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_crdt::SyncState;
 use quorate_protocol::{
     BucketId, Header, MaintenanceRequest, Message, OldestExchangeInfo, Rejection, ReplicaReply,
     ReplicaRequest, RequestId, VnodeId, VnodeTombstones,
@@ -51,33 +50,9 @@ impl NodeContext {
 
     /// Whether this node has completed an exchange with `node` since the last time that it may have
     /// missed writes from `node`.
-    fn is_caught_up_with(&self, vnode: VnodeId, node: NodeId) -> bool {
+    pub(super) fn is_caught_up_with(&self, vnode: VnodeId, node: NodeId) -> bool {
         let up_since = self.peers.get(&node).map(|peer| peer.up_since);
         self.freshness.is_caught_up_with(vnode, node, up_since)
-    }
-
-    /// Returns whether this node has the earlier writes of all replicas of a vnode, of a majority,
-    /// or neither.
-    pub(crate) fn sync_state(&self, vnode: VnodeId) -> SyncState {
-        if !self.is_replica(vnode) || self.may_be_behind(vnode) {
-            return SyncState::Behind;
-        }
-        let mut others = self.primaries(vnode);
-        others.retain(|node| *node != self.config.me);
-        if others
-            .iter()
-            .all(|node| self.is_caught_up_with(vnode, *node) && self.is_in_contact(*node))
-        {
-            return SyncState::All;
-        }
-        others.retain(|node| self.is_in_own_region(*node));
-        let reachable = others.iter().filter(|it| self.is_in_contact(**it)).count();
-        // Together with this node, half of the others are a majority.
-        if 2 * reachable >= others.len() {
-            SyncState::Majority
-        } else {
-            SyncState::Behind
-        }
     }
 
     /// Whether this node has a replica of the vnode that counts for read quorums.
@@ -275,6 +250,9 @@ impl NodeContext {
     /// local region, and one in each remote region. One suffices because the replicas within a
     /// region compare with each other, and cross-region links are slow. The local replicas choose
     /// different remote partners if enough are reachable.
+    ///
+    /// Once a remote partner has delivered the missed writes, the other replicas of its region are
+    /// added if they are [overdue](NodeContext::is_comparison_overdue).
     pub(crate) fn exchange_partners(&self, vnode: VnodeId) -> Vec<NodeId> {
         let mut regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
         for node in self.primaries(vnode) {
@@ -286,7 +264,14 @@ impl NodeContext {
         let mut partners = own;
         for mut others in regions.into_values() {
             others.retain(|node| self.is_up(*node));
-            partners.extend(others.iter().cycle().nth(position));
+            let Some(&partner) = others.iter().cycle().nth(position) else {
+                continue;
+            };
+            let is_current = self.is_caught_up_with(vnode, partner);
+            others.retain(|node| {
+                *node == partner || (is_current && self.is_comparison_overdue(vnode, *node))
+            });
+            partners.extend(others);
         }
         partners
     }

@@ -147,7 +147,7 @@ impl NodeContext {
             || reachable.any(|node| self.is_up(*node) && self.is_on_another_machine(*node))
     }
 
-    fn is_on_another_machine(&self, node: NodeId) -> bool {
+    pub(super) fn is_on_another_machine(&self, node: NodeId) -> bool {
         let machine = |node| self.layouts.node(node).map(|spec| spec.machine_name());
         machine(node) != machine(self.config.me)
     }

@@ -38,7 +38,8 @@ impl Coordinator {
             request,
             Request::Get(_) | Request::Write(_) | Request::List(_)
         );
-        if uses_time && cx.awaits_clock_samples() {
+        let needs_dots = matches!(request, Request::Write(_));
+        if (uses_time && cx.awaits_clock_samples()) || (needs_dots && cx.awaits_grant()) {
             let id = self.wait_in_stage(cx, request_cx, header, request, Stage::Clock);
             self.clock_waiters.push_back(id);
             return Ok(());

@@ -214,9 +214,15 @@ impl Node {
         };
         match purpose {
             RequestPurpose::CommitReport => {
-                if let Some(MaintenanceReply::Known { commit, clock_ms }) = reply {
+                if let Some(MaintenanceReply::Known {
+                    commit,
+                    clock_ms,
+                    previous_run,
+                }) = reply
+                {
                     self.cx.record_clock_sample(from, sent_at, clock_ms);
                     self.on_remembered_commit(from, commit);
+                    self.cx.on_previous_run(from, previous_run);
                 } else if let Some(peer) = self.cx.peers.get_mut(&from) {
                     peer.is_report_due = true;
                 }
@@ -359,7 +365,9 @@ impl Node {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
                 };
+                let peer = self.cx.peers.get_mut(&from);
                 Ok(MaintenanceReply::Known {
+                    previous_run: peer.and_then(|peer| peer.runs.record(report.open)),
                     commit: self.on_commit_report(from, report),
                     clock_ms: self.cx.clocks.local_time_ms(self.cx.now),
                 })

@@ -478,6 +478,7 @@ impl Node {
         match self.cx.peers.get_mut(&node) {
             Some(peer) if peer.up => {
                 peer.up = false;
+                peer.down_since = self.cx.now;
                 peer.disconnects += 1;
                 peer.health.on_down(peer.stopping_until > self.cx.now);
                 peer.stats.on_reconnect();

@@ -160,6 +160,7 @@ impl Node {
             // use would delay requests. If this fails, the clock is loaded on first use after all.
             let _ = node.cx.replica.load_vnode(*vnode);
         }
+        node.cx.unseal_actors();
         node.cx
             .replica
             .load_vnodes_with_tombstones(own)

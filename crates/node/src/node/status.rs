@@ -216,11 +216,15 @@ impl Node {
     }
 
     /// Returns the storage so that the driver can close it. First persists the Merkle tree hashes,
-    /// so that the next start does not have to read all leaves.
+    /// so that the next start does not have to read all leaves, and the actor ids (rule R1).
     #[must_use]
     pub fn into_storage(mut self) -> Box<dyn Storage> {
         let own = self.cx.own_vnodes();
         self.cx.replica.disk.store_commit_reports();
+        for vnode in self.coordinator.proposers.with_unchosen_entries() {
+            self.cx.replica.vnodes.renew_actor(vnode);
+        }
+        self.cx.seal_actors();
         self.cx.replica.store_hashes(&own);
         self.cx.replica.into_storage()
     }

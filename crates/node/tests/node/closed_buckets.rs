@@ -4,7 +4,6 @@ use quorate_protocol::{
     Action, BucketAction, CLUSTER_BUCKET, ChangeBlocker, Consistency, LockOperation, Options,
     PropertyChanges, Rejection, Request, Response, RestorePhase, RestoreSource,
 };
-use quorate_ring::{Layout, LayoutSpec};
 
 use crate::harness::*;
 
@@ -193,17 +192,7 @@ fn neither_a_bucket_with_keys_nor_the_system_bucket_is_closed() {
 
 #[test]
 fn no_bucket_is_closed_at_the_first_feature_level() {
-    let mut c = cluster();
-    let spec = LayoutSpec {
-        partitions: c.layout.partitions(),
-        ..LayoutSpec::new(1, c.layout.nodes().to_vec())
-    };
-    c.layout = Layout::first(c.layout.cluster(), spec).unwrap();
-    for at in 0..3 {
-        c.reboot(at);
-    }
-    c.advance_clocks(SECOND);
-    c.run_for(10 * SECOND);
+    let mut c = cluster().at_level_1();
     let close = bucket(BUCKET, close_action(0, PropertyChanges::default()));
     assert_eq!(c.call(0, close).blocker(), ChangeBlocker::FeatureLevel);
 }

@@ -1,6 +1,7 @@
-//! Counters gain totals with each restart, and ids with each duplicate: their size, session tokens,
+//! Counters gain totals with each crash, and ids with each duplicate: their size, session tokens,
 //! and the status note.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use quorate_crdt::{Operation, Value, id_bytes, totals_bytes};
@@ -48,7 +49,7 @@ fn token_bytes_after(restarts: usize, fields_per_request: usize) -> usize {
         for at in 0..3 {
             for first in (0..50).step_by(fields_per_request) {
                 let operation = increments(first..first + fields_per_request, 10);
-                let id = format!("{round}/{at}/{first}");
+                let id = uuid_v7(((round * 3 + at) * 50 + first) as u64);
                 c.quietly(|c| c.write(at, change_with_id(&[operation], &id, false)));
             }
         }
@@ -133,7 +134,7 @@ fn session_reads_count_a_duplicate_once() {
 
 /// The table in `docs/operating/maintenance.md` has these figures.
 #[test]
-fn bytes_per_counter_and_rolling_restart() {
+fn bytes_per_counter_and_crash_of_each_replica() {
     let cases = [
         (BucketKind::Counter, increment(1)),
         (BucketKind::Map, change(&increments(0..1, 10))),
@@ -155,6 +156,41 @@ fn bytes_per_counter_and_rolling_restart() {
         sizes[2] - sizes[1]
     });
     assert_eq!(growth, [108, 144, 41, 51, 76]);
+}
+
+/// The number of totals after each node has incremented between such rolling restarts.
+fn totals_after(rounds: i128, restart: fn(&mut Cluster, usize)) -> usize {
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    for _ in 0..rounds {
+        for at in 0..3 {
+            c.quietly(|c| restart(c, at));
+            for writer in 0..3 {
+                c.quietly(|c| c.write(writer, increment(1).with(w(3))));
+            }
+        }
+    }
+    assert_eq!(c.value(0), Some(Value::Counter((rounds * 9) as _)));
+    let record = c.record(0, KEY);
+    let actors: BTreeSet<_> = record.live().iter().map(|it| it.range.dot.actor).collect();
+    actors.len()
+}
+
+fn restart_cleanly(c: &mut Cluster, at: usize) {
+    c.stop_and_start(at);
+    c.disconnect(at);
+    c.reconnect(at);
+    c.advance_clocks(SECOND);
+    c.run_for(SECOND);
+}
+
+#[test]
+fn sixty_rolling_restarts_leave_one_total_per_replica() {
+    assert_eq!(totals_after(60, restart_cleanly), 3);
+}
+
+#[test]
+fn each_crash_adds_a_total() {
+    assert_eq!(totals_after(2, restart), 8);
 }
 
 fn reported_keys(c: &mut Cluster) -> Vec<String> {

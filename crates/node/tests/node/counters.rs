@@ -16,7 +16,7 @@ fn cluster(regions: &[&str], kind: BucketKind) -> Cluster {
 }
 
 fn numbered(id: u32) -> Request {
-    increment_with_id(1, &id.to_string(), false)
+    increment_with_id(1, &uuid_v7(id.into()), false)
 }
 
 fn count(c: &mut Cluster, at: usize, ids: Range<u32>) {
@@ -114,7 +114,7 @@ fn increments_are_cheap_with_one_of_five_nodes_down() {
 fn bounded_increments_are_cheap() {
     let mut c = cluster(&["here"; 3], BucketKind::Counter);
     let (sent, committed) = steady_cost(&mut c, &[0, 1, 2], 10, |id| {
-        change_with_id(&[bounded(1)], &id.to_string(), false)
+        change_with_id(&[bounded(1)], &uuid_v7(id.into()), false)
     });
     println!("{sent} bytes sent, {committed} bytes committed");
     assert!(sent <= 3_000 && committed <= 10_000);
@@ -138,7 +138,7 @@ fn a_map_accepts_100_increments_per_request_at_10_per_second() {
         .map(|field| fields([(&format!("f{field}_counter"), Operation::Increment(1))]))
         .collect();
     let (sent, _) = steady_cost(&mut c, &[0], 10, |id| {
-        change_with_id(&operations, &id.to_string(), false)
+        change_with_id(&operations, &uuid_v7(id.into()), false)
     });
     assert!(sent <= 100 * 1_500, "{sent}");
 }
@@ -220,7 +220,7 @@ fn a_retry_counts_once_after_a_long_partition() {
         let mut c = cluster(&["here"; 3], BucketKind::Counter);
         c.disconnect(0);
         c.change(0, numbered(0).with(w(1)));
-        c.change(1, increment_with_id(1, "0", true));
+        c.change(1, increment_with_id(1, &uuid_v7(0), true));
         for _ in 0..130 {
             c.advance_clocks(SECOND);
             c.settle();
@@ -239,36 +239,37 @@ fn a_retry_counts_once_after_a_long_partition() {
     }
 }
 
-/// A known limitation.
 #[test]
-fn a_retry_counts_twice_if_its_first_node_is_away_for_over_a_day() {
-    for (hours, expected) in [(23, 2), (25, 3)] {
+fn a_retry_counts_once_however_long_its_first_node_is_away() {
+    for hours in [23, 25, 100] {
         let mut c = cluster(&["here"; 3], BucketKind::Counter);
         c.disconnect(0);
         c.change(0, numbered(0).with(w(1)));
-        c.change(1, increment_with_id(1, "0", true));
+        c.change(1, increment_with_id(1, &uuid_v7(0), true));
         c.advance_clocks(hours * HOUR);
         c.run_for(5 * SECOND);
         c.change(1, numbered(1));
         c.reconnect(0);
         c.run_for_handoff();
-        assert_eq!(local_value(&c, 0), expected);
+        assert_eq!(local_value(&c, 0), 2, "after {hours} hours");
     }
 }
 
 #[test]
 fn a_reset_prunes_only_the_expired_ids_of_removed_counters() {
     let mut c = cluster(&["here"; 3], BucketKind::Map);
-    let increment_field =
-        |name| change_with_id(&[fields([(name, Operation::Increment(1))])], name, false);
-    c.change(0, increment_field("idle_counter"));
-    c.change(0, increment_field("old_counter"));
+    let increment_field = |name, id| {
+        let increment = fields([(name, Operation::Increment(1))]);
+        change_with_id(&[increment], &uuid_v7(id), false)
+    };
+    c.change(0, increment_field("idle_counter", 1));
+    c.change(0, increment_field("old_counter", 2));
     c.change(0, remove_field("old_counter"));
     for _ in 0..130 {
         c.advance_clocks(SECOND);
         c.settle();
     }
-    c.change(0, increment_field("new_counter"));
+    c.change(0, increment_field("new_counter", 3));
     assert_eq!(stored_ids(&c), 3);
     c.change(0, remove_field("new_counter"));
     assert_eq!(stored_ids(&c), 2);

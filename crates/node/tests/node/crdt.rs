@@ -214,7 +214,7 @@ fn a_value_that_lost_to_a_later_write_is_pruned() {
 fn expired_op_ids_are_pruned_and_the_total_stays() {
     let mut c = pruning(BucketKind::Counter);
     for at in 0..3 {
-        c.change(at, increment_with_id(1, &format!("order {at}"), false));
+        c.change(at, increment_with_id(1, &uuid_v7(at as u64), false));
     }
     c.quietly(|c| c.run_for(8 * SECOND));
     assert_eq!(items(&c), [6, 6, 6]);

@@ -60,10 +60,8 @@ fn a_read_reports_the_expiry_of_a_partially_expiring_value() {
     c.disconnect(2);
     c.change(0, elements(&["a"], &[]));
     let expires_ms = c.now_ms() + ms(TTL);
-    c.change(
-        2,
-        with_test_ttl(elements(&["b"], &[])).with(single_replica()),
-    );
+    let limited = with_expiry(elements(&["b"], &[]), ExpirySpec::MsIfNew(ms(TTL)));
+    c.change(2, limited.with(single_replica()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     let both = c.call(0, get(KEY)).crdt();
@@ -240,19 +238,19 @@ fn a_new_set_does_not_get_the_expiry_of_a_deleted_one() {
     assert_eq!(c.value(2), None);
 }
 
-/// n2 has added to a counter that the others have deleted. Only what it has added then survives,
-/// also after the expiry time of the next counter.
+/// n2 adds to a counter that the others have deleted. Only what it adds survives, also after the
+/// expiry time of the next counter.
 #[test]
 fn a_removal_does_not_expire() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.change(2, increment(5).with(w(3)));
     c.disconnect(2);
-    c.change(2, increment(1).with(single_replica()));
     c.change(0, delete(KEY));
     c.change(0, increment(1));
     c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
     c.advance_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
+    c.change(2, increment(1).with(single_replica()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(0), Some(Value::Counter(1)));

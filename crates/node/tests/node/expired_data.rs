@@ -230,7 +230,7 @@ fn a_part_of_a_value_without_data_is_not_shown() {
     c.call(replicas[2], run("k", "HSET c 1").with(w(1).r(1)));
     changes.merge(&c.record(replicas[2], "k").missing_in(&before));
     c.store_record(replicas[0], "k", &changes);
-    assert_eq!(c.record(replicas[0], "k").live().len(), 4);
+    assert_eq!(c.record(replicas[0], "k").live().len(), 5);
     assert_eq!(c.call(replicas[0], get("k")), absent());
     c.reconnect(replicas[2]);
     wait(&mut c, Duration::ZERO);

@@ -144,7 +144,7 @@ fn an_addition_proceeds_if_the_read_times_out() {
     let caller = c.submit(2, elements(&["b"], &[]));
     c.run_without(600 * MS, |e| is_exchange(e) || is_read(e));
     assert!(c.is_written(caller));
-    assert_eq!(value_after_ttl(&mut c), set(&["b"]));
+    assert_eq!(value_after_ttl(&mut c), None);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn an_addition_ignores_a_read_that_would_reject_it() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     while_stopped(&mut c, |c| c.change(0, with_test_ttl(increment(i64::MAX))));
     add_behind(&mut c, increment(1));
-    assert_eq!(value_after_ttl(&mut c), Some(Value::Counter(1)));
+    assert_eq!(value_after_ttl(&mut c), None);
 }
 
 /// Version 0.2 skips the field that requests the record.

@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use quorate_crdt::redis::Reply;
 use quorate_protocol::{BucketAction, Rejection};
-use quorate_ring::{Layout, LayoutSpec};
 
 use crate::harness::*;
 
@@ -43,15 +42,7 @@ fn a_lock_or_a_number_has_one_winner_in_all_regions() {
 
 #[test]
 fn each_region_decides_for_itself_at_the_first_feature_level() {
-    let mut c = Cluster::for_redis(&EU_AND_US);
-    let spec = LayoutSpec {
-        partitions: c.layout.partitions(),
-        ..LayoutSpec::new(1, c.layout.nodes().to_vec())
-    };
-    c.layout = Layout::first(c.layout.cluster(), spec).unwrap();
-    (0..6).for_each(|at| c.reboot(at));
-    c.advance_clocks(SECOND);
-    c.run_for(10 * SECOND);
+    let mut c = Cluster::for_redis(&EU_AND_US).at_level_1();
     assert_eq!(race(&mut c, "number", "INCR"), [1, 1, 2, 2, 3, 3]);
 }
 

@@ -85,8 +85,8 @@ fn expired_elements_make_room_for_others() {
 
 /// n2 is cut off, and extends the first value. Meanwhile the others begin new ones.
 #[test]
-fn an_extension_survives_one_newer_value_and_not_two() {
-    for (newer, expected) in [(1, set(&["0", "first"])), (2, set(&["1"]))] {
+fn an_extension_survives_newer_values() {
+    for (newer, expected) in [(1, set(&["0", "first"])), (2, set(&["1", "first"]))] {
         let mut c = Cluster::expiring(3, BucketKind::Set);
         c.change(0, with_test_ttl(elements(&["first"], &[])).with(w(3)));
         c.disconnect(2);
@@ -182,7 +182,8 @@ fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
         c.advance_clocks(SECOND);
     }
     let expiries = c.record(0, KEY).expiries().count();
-    assert_eq!(expiries, 101, "{:?}", c.record(0, KEY));
+    // Those from the first seconds of the outage stay too, because n2 may know them.
+    assert_eq!(expiries, 101 + 6, "{:?}", c.record(0, KEY));
 }
 
 /// The expiry time passes before the other replicas have acknowledged the increment. In the second

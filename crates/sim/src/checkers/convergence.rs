@@ -243,7 +243,9 @@ pub(crate) fn differences(
             world.clock_ms(replica) - (world.cluster.ttl_skew_us() + SWEEP_US) / 1_000;
         // Exempt `lww` buckets, which keep an expired value for a day to hide earlier values.
         if !bucket.ends_with("lww") {
-            for range in record.expired(expired_up_to_ms) {
+            let deletable = quorate_crdt::deletable_dots(&record, expired_up_to_ms);
+            let expired = record.expired(expired_up_to_ms);
+            for range in expired.filter(|range| deletable.contains(range.dot)) {
                 found.push(format!(
                     "key {key}: at rest node {replica} still has {}, which has expired",
                     range.dot

@@ -368,7 +368,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 48] = [
+    pub const ALL: [Profile; 51] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -417,6 +417,9 @@ impl Profile {
         Profile::focused(TargetScenario::ExpiredIds),
         Profile::focused(TargetScenario::Duplicates),
         Profile::focused(TargetScenario::MissedFirstTtls),
+        Profile::focused(TargetScenario::Survivors),
+        Profile::focused(TargetScenario::Weekend),
+        Profile::focused(TargetScenario::Successions),
     ];
 
     /// Returns the profile with the smallest cluster that can reach the target scenario.
@@ -501,6 +504,24 @@ impl Profile {
             },
             TargetScenario::MissedFirstTtls => Profile {
                 name: "missed-first-ttls",
+                counters: true,
+                ..small
+            },
+            TargetScenario::Survivors => Profile {
+                name: "survivors",
+                counters: true,
+                regions: 2,
+                copies: 2,
+                nodes: (4, 6),
+                ..small
+            },
+            TargetScenario::Weekend => Profile {
+                name: "weekend",
+                counters: true,
+                ..small
+            },
+            TargetScenario::Successions => Profile {
+                name: "successions",
                 counters: true,
                 ..small
             },

@@ -145,8 +145,8 @@ pub enum Mutant {
     ForgetFeatureLevel,
     /// Nodes ignore the expiry times that Redis clients set.
     LoseEnds,
-    /// Replicas do not receive the removal marker of a deleted Redis value, so a concurrently added
-    /// field survives.
+    /// The marker of a deleted Redis value hides nothing, so earlier additions of an isolated
+    /// replica survive.
     LoseMarks,
     /// A replica swaps two new list elements that it receives from another replica.
     ReorderLists,
@@ -196,6 +196,20 @@ pub enum Mutant {
     CatchUpWithoutChunks,
     /// The operation id of a retried increment is pruned as early as if it had not been retried.
     PruneRetriedIds,
+    /// The ids from the beginning of an outage are evicted like later ones (against rule R7).
+    EvictOldestIds,
+    /// An id that is not a UUIDv7 is pruned as early as one that is (against rule R7).
+    ForgetPlainIds,
+    /// Items are stored without their write times (against rules R7 and R16).
+    LoseWriteTimes,
+    /// A Redis write that removes another actor's total stores no reset (against rule R7).
+    LoseResets,
+    /// A replica that is out of contact keeps no earlier version of its total (against rule R16).
+    LoseBaselines,
+    /// A grantor confirms every seal, even one that another run has resumed (against rule R1).
+    GrantEverySeal,
+    /// A grantor confirms no seal, so every restart adds totals (against rule R1).
+    GrantNoSeal,
     /// The status omits the counters whose budget is filled by the ids of duplicates (against
     /// decision 65).
     HideDuplicates,
@@ -348,7 +362,16 @@ impl Mutant {
             | Mutant::TrimHints
             | Mutant::CatchUpWithoutChunks
             | Mutant::IgnoreChecksum => Profile::COUNTERS,
-            Mutant::PruneRetriedIds => Profile::focused(TargetScenario::ExpiredIds),
+            Mutant::PruneRetriedIds | Mutant::EvictOldestIds | Mutant::ForgetPlainIds => {
+                Profile::focused(TargetScenario::Weekend)
+            }
+            Mutant::LoseWriteTimes
+            | Mutant::LoseMarks
+            | Mutant::LoseResets
+            | Mutant::LoseBaselines => Profile::focused(TargetScenario::Survivors),
+            Mutant::GrantEverySeal | Mutant::GrantNoSeal => {
+                Profile::focused(TargetScenario::Successions)
+            }
             Mutant::HideDuplicates | Mutant::ChargeRemovedDuplicates => {
                 Profile::focused(TargetScenario::Duplicates)
             }
@@ -400,13 +423,6 @@ impl Mutant {
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite | Mutant::OverrideExplicitBucket => {
                 Profile::CALM
             }
-            // Disable faults. With faults, the checker would tolerate the wrong hash fields that
-            // this mutant causes.
-            Mutant::LoseMarks => Profile {
-                faults: false,
-                partitions: 2,
-                ..Profile::REGIONS
-            },
             // These two mutants show only if read quorums can miss earlier writes.
             Mutant::ForgetSessions => Profile {
                 operations: (100, 100),

@@ -49,9 +49,12 @@ use crate::workloads::redis::RedisWorkload;
 use crate::workloads::registers::RegisterWorkload;
 use crate::workloads::retirements::RetirementWorkload;
 use crate::workloads::sequences::SequenceWorkload;
+use crate::workloads::successions::SuccessionWorkload;
+use crate::workloads::survivors::SurvivorWorkload;
 use crate::workloads::timed::TimedWorkload;
 use crate::workloads::transfers::TransferWorkload;
 use crate::workloads::watchers::WatchWorkload;
+use crate::workloads::weekend::WeekendWorkload;
 use crate::world::World;
 use crate::world::actors::{ActorRegistry, Workload};
 
@@ -71,6 +74,12 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     } else if profile.focus == Some(TargetScenario::MissedFirstTtls) {
         actors.add_workload(FirstTtlWorkload::new(seed));
         actors.add_checker(TtlSearchChecker::default());
+    } else if profile.focus == Some(TargetScenario::Survivors) {
+        actors.add_workload(SurvivorWorkload::new(seed));
+    } else if profile.focus == Some(TargetScenario::Weekend) {
+        actors.add_workload(WeekendWorkload::new(seed));
+    } else if profile.focus == Some(TargetScenario::Successions) {
+        actors.add_workload(SuccessionWorkload::new(seed));
     } else if profile.counters {
         actors.add_workload(CrdtWorkload::for_counters(seed, profile));
         actors.add_checker(OperationIdChecker::default());

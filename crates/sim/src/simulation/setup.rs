@@ -177,9 +177,11 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     if profile.focus == Some(TargetScenario::Duplicates) {
         limits.totals_bytes_max = 8_000;
         limits.id_bytes_max = 4_000;
-        limits.disk_backlog_bytes_max = usize::MAX;
     }
-    if profile.focus == Some(TargetScenario::MissedFirstTtls) {
+    if profile.focus == Some(TargetScenario::Weekend) {
+        limits.id_bytes_max = crate::workloads::weekend::ID_BYTES_MAX;
+    }
+    if profile.focus.is_some_and(TargetScenario::is_scripted) {
         limits.disk_backlog_bytes_max = usize::MAX;
     }
     if profile.overload {

@@ -172,7 +172,8 @@ impl ExpiryWorkload {
         }
         op.lasts = may_last && rng.random_bool(0.1);
         // For keys whose TTL may be extended, use a longer TTL that leaves time for one newer value
-        // but not two. An extension may be lost once two newer values exist.
+        // but not two. A node keeps older values only while it knows of an outage, and these runs
+        // also lose messages on working connections.
         let ttl_ms = if may_last {
             rng.random_range(7 * TTL_MS..9 * TTL_MS)
         } else {

@@ -4,11 +4,13 @@
 
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, BucketKind, ExpirySpec, KeyContent, KeyResponse, KeyWrite, Options, Request, Response,
+    Action, BucketKind, Change, ExpirySpec, KeyContent, KeyResponse, KeyWrite, Options, Request,
+    Response,
 };
 use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
+use super::script::write_all;
 use crate::clients::YEARS_MS;
 use crate::random::stream;
 use crate::requests::{properties_with_kind, set_bucket, write_one};
@@ -40,7 +42,7 @@ impl Key {
         write_one(write, Options::default())
     }
 
-    fn addition(&self, now: u64) -> Request {
+    fn addition(&self, now: u64, lifetime: Option<ExpirySpec>) -> Request {
         let operation = match self.kind {
             BucketKind::Counter => Operation::Increment(1),
             BucketKind::Set => Operation::Change {
@@ -56,7 +58,11 @@ impl Key {
                 remove: Vec::new(),
             },
         };
-        self.write(Action::change(operation.encode()))
+        self.write(Action::Change(Change {
+            operations: vec![operation.encode()],
+            lifetime,
+            ..Change::default()
+        }))
     }
 }
 
@@ -64,21 +70,6 @@ impl Key {
 pub(crate) struct FirstTtlWorkload {
     rng: ChaCha12Rng,
     keys: Vec<Key>,
-}
-
-/// Sends requests to a node at the same time. All of them must succeed.
-fn write_all(world: &mut World, node: usize, requests: Vec<Request>) {
-    let callers: Vec<u64> = requests
-        .into_iter()
-        .map(|request| world.send_own_request(0, node, request))
-        .collect();
-    for caller in callers {
-        let response = world.wait_for_own_response(caller);
-        if !matches!(response, Some(Response::Keys(_))) {
-            let violation = format!("a write through node {node} got {response:?}");
-            world.violations.push(violation);
-        }
-    }
 }
 
 impl FirstTtlWorkload {
@@ -97,7 +88,8 @@ impl FirstTtlWorkload {
                 gets_ttl: self.rng.random_bool(0.7),
             })
             .collect();
-        let additions = |keys: &[Key], now| keys.iter().map(|key| key.addition(now)).collect();
+        let additions =
+            |keys: &[Key], now| keys.iter().map(|key| key.addition(now, None)).collect();
         let absent = self.rng.random_range(0..3);
         let present = (absent + 1) % 3;
         let known = self.rng.random_range(0..=keys.len());
@@ -106,8 +98,16 @@ impl FirstTtlWorkload {
         // Let the other nodes notice the crash, so that they forward no write to this node.
         world.crash(absent, false);
         world.run_for(SETTLE_US);
-        write_all(world, present, additions(&keys, world.now));
-        let first_ttls = keys
+        // The other keys get their TTL as they are created. Such a TTL covers no other creation.
+        let (existing, new) = keys.split_at(known);
+        let creations = new.iter().map(|key| {
+            let lifetime = key.gets_ttl.then_some(ExpirySpec::MsIfNew(YEARS_MS));
+            key.addition(world.now, lifetime)
+        });
+        let mut requests: Vec<Request> = additions(existing, world.now);
+        requests.extend(creations);
+        write_all(world, present, requests);
+        let first_ttls = existing
             .iter()
             .filter(|key| key.gets_ttl)
             .map(|key| key.write(Action::Expire(ExpirySpec::Ms(YEARS_MS))));

@@ -28,10 +28,14 @@ mod log;
 pub(crate) mod redis;
 pub(crate) mod registers;
 pub(crate) mod retirements;
+mod script;
 pub(crate) mod sequences;
+pub(crate) mod successions;
+pub(crate) mod survivors;
 pub(crate) mod timed;
 pub(crate) mod transfers;
 pub(crate) mod watchers;
+pub(crate) mod weekend;
 
 use quorate_protocol::{Rejection, Response};
 

@@ -6,9 +6,8 @@
 //!   reservation, and some never release it.
 //! - `session`: a hash whose fields are written once. Fields added before the session was deleted
 //!   must be gone, and fields added afterwards must exist. With several regions, one of them
-//!   deletes the session and stops writing to it, so the others only receive the delete. Fields
-//!   that a partitioned region adds to the deleted session are lost. So are fields added by a node
-//!   that missed the delete because either request used fallbacks.
+//!   deletes the session and stops writing to it, so the others only receive the delete. Later
+//!   fields must exist even if their node has missed the delete.
 //! - `text`: the last `SET` or `DEL` wins.
 //! - `limit`: a rate limiter, which must disappear completely when it expires.
 //! - `script`: a rate limiter implemented with scripts, one at a time. Each reads the value, then
@@ -27,8 +26,8 @@ use bytes::Bytes;
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
-    Action, BucketKind, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Message,
-    Options, Quorum, Rejection, ReplicaRequest, Request, Response,
+    Action, BucketKind, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Options, Quorum,
+    Rejection, Request, Response,
 };
 use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
@@ -42,7 +41,7 @@ use crate::random::stream;
 use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
 use crate::topology::node_region;
 use crate::world::World;
-use crate::world::actors::{Observation, Workload};
+use crate::world::actors::Workload;
 use crate::world::events::Event;
 use crate::world::rpc::NodeResponse;
 
@@ -89,10 +88,6 @@ struct Op {
     must_succeed: bool,
     /// The first number in the replies.
     number: Option<i64>,
-    /// Whether a read of the key went to a fallback while the request was in flight.
-    read_fallback: bool,
-    /// Whether a write to the key went to a fallback while the request was in flight.
-    wrote_fallback: bool,
 }
 
 /// The running or most recent script. All times are in microseconds.
@@ -316,14 +311,7 @@ impl RedisWorkload {
                     if exists && deletes().any(hides) {
                         report(format!("f{id} was deleted"));
                     }
-                    // Without faults, a delete reaches every region promptly.
-                    let may_be_gone = deletes().any(|delete| {
-                        set.may_precede(delete)
-                            || (set.op.region != delete.op.region && !self.is_calm)
-                            // Sloppy quorums need not overlap.
-                            || set.op.read_fallback
-                            || delete.op.wrote_fallback
-                    });
+                    let may_be_gone = deletes().any(|delete| set.may_precede(delete));
                     if !exists && no_data_loss && set.is_acknowledged() && !may_be_gone {
                         report(format!("f{id} is missing"));
                     }
@@ -419,8 +407,6 @@ impl RedisWorkload {
             region: node_region(node, world.profile.regions),
             must_succeed: world.fault_log.must_serve(node) && effect != Effect::CreateBucket,
             number: None,
-            read_fallback: false,
-            wrote_fallback: false,
         };
         let timeout_ms = if op.must_succeed {
             TIMEOUT_MS_MAX
@@ -452,7 +438,13 @@ impl RedisWorkload {
             _ => (None, Bytes::new()),
         };
         let operations = if key.starts_with("script") {
-            self.script.value_end = value_end;
+            // Outside the home region, the read and the write use different clocks.
+            let skew_us = if world.profile.regions > 1 {
+                SKEW_US
+            } else {
+                0
+            };
+            self.script.value_end = value_end.map(|end| end.saturating_sub(skew_us));
             rate_limit_commands()
         } else if self.rng.random_bool(0.1) {
             return;
@@ -572,29 +564,6 @@ impl Workload for RedisWorkload {
                         "the value of script {key} has changed, but only it writes"
                     ));
                 }
-            }
-        }
-    }
-
-    /// Records when a request for a `session` key goes to a fallback instead of a primary.
-    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        let Observation::Sent { message, .. } = observation else {
-            return;
-        };
-        let (key, is_read) = match message {
-            Message::Replica(_, _, ReplicaRequest::Read(read)) if read.hinted => (&read.key, true),
-            Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.hint_for.is_some() => {
-                (&merge.changes[0].key, false)
-            }
-            _ => return,
-        };
-        if !key.starts_with(b"session-") {
-            return;
-        }
-        for sent in &mut self.log.sent {
-            if world.now <= sent.end && sent.key.as_bytes() == key {
-                sent.op.read_fallback |= is_read;
-                sent.op.wrote_fallback |= !is_read;
             }
         }
     }

@@ -59,6 +59,8 @@ pub(crate) struct Host {
     pub(crate) stepped_at: Option<u64>,
     /// How long suspensions have stopped the monotonic clock, in microseconds.
     pub(super) suspended_us: u64,
+    /// How far both clocks are ahead of the virtual time, in microseconds.
+    pub(super) skipped_us: u64,
     /// The random seed for all starts of this node. Only the mutant `ReuseCounter` uses it.
     pub(super) seed: [u8; 32],
     /// The cause of data loss to report to the node at its next start.
@@ -90,6 +92,7 @@ impl Host {
             jump_ms: 0,
             stepped_at: None,
             suspended_us: 0,
+            skipped_us: 0,
             seed,
             loss: None,
             is_replaced: false,
@@ -99,7 +102,10 @@ impl Host {
     /// The simulation time at which the node's next timer is due.
     pub(super) fn wake_at(&self) -> Option<u64> {
         let at = self.node.as_ref()?.wake_at()?;
-        Some(at.0.saturating_add(self.suspended_us))
+        Some(
+            at.0.saturating_add(self.suspended_us)
+                .saturating_sub(self.skipped_us),
+        )
     }
 
     pub(crate) fn monitors(&self, peer: usize) -> bool {

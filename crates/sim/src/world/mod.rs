@@ -9,6 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod events;
 pub(crate) mod fault_log;
 pub(crate) mod host;
+mod item_mutants;
 pub(crate) mod mutants;
 mod nodes;
 mod reverts;

@@ -17,6 +17,7 @@ use quorate_storage::{Batch, DurabilityLevel, Family, Op as RowOp, OpKind, Stora
 
 use super::World;
 use super::host::Host;
+use super::item_mutants::{lose_baselines, lose_markers, lose_resets, lose_write_times};
 use crate::clients::BUCKET;
 use crate::formats::{DIGEST_BYTES, record_key_for_leaf, value_ids};
 use crate::id_chunks::sealed_chunks;
@@ -124,7 +125,7 @@ fn keep_purged_records(batch: &mut Batch) {
 }
 
 /// Returns the keys and values that a batch puts into this column family.
-fn batch_puts(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
+pub(super) fn batch_puts(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
     batch
         .ops()
         .filter_map(|op| match &op.kind {
@@ -136,7 +137,7 @@ fn batch_puts(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
 
 /// Returns the record that a batch stores in this row, if it writes the full record rather than a
 /// delta. That is the case whenever a record becomes large.
-fn full_record_in_batch(batch: &Batch, row: &[u8]) -> Option<Record> {
+pub(super) fn full_record_in_batch(batch: &Batch, row: &[u8]) -> Option<Record> {
     assemble_record(
         |family| match &batch.ops().filter(|op| op.covers(family, row)).last()?.kind {
             OpKind::Put(value) => Some(value.clone()),
@@ -183,6 +184,8 @@ pub(crate) struct Mutator {
     payloads: BTreeMap<Dot, Bytes>,
     /// The puts that have replaced values without a context.
     overwriting: BTreeSet<u64>,
+    /// The run that has sealed each node's actor ids, for [`Mutant::GrantEverySeal`].
+    sealed_runs: BTreeMap<usize, u128>,
 }
 
 impl Mutator {
@@ -210,6 +213,15 @@ impl Mutator {
             Some(Mutant::KeepPurgedRecords) => host.disk.mutate_commits(keep_purged_records),
             Some(Mutant::MarkAllSelfContained) => host.disk.mutate_commits(mark_all_self_contained),
             Some(Mutant::KeepStaleHeader) => host.disk.mutate_commits(keep_stale_header),
+            Some(Mutant::LoseWriteTimes) => host.disk.mutate_commits(lose_write_times),
+            Some(Mutant::LoseMarks) => host.disk.mutate_commits(lose_markers),
+            Some(Mutant::LoseResets) => host.disk.mutate_commits(lose_resets),
+            Some(Mutant::LoseBaselines) => host.disk.mutate_commits(lose_baselines),
+            Some(Mutant::GrantEverySeal) => {
+                let seal = host.disk.peek(Family::Meta, b"seal");
+                let run = seal.and_then(|seal| Some(u128::from_be_bytes(*seal.first_chunk()?)));
+                self.sealed_runs.extend(run.map(|run| (i, run)));
+            }
             Some(Mutant::TrustOldSums) => {
                 let mut storage = host.disk.open();
                 let first_sums = self.first_sums.entry(i).or_default();
@@ -488,12 +500,6 @@ impl Mutator {
             Mutant::WidenDotRanges => edit_records(merge, |live, _| {
                 live.iter_mut().for_each(|sibling| sibling.range.after = 0);
             }),
-            Mutant::LoseMarks => edit_records(merge, |live, _| {
-                live.retain(|item| {
-                    let is_redis = quorate_crdt::redis::is_item(&item.payload);
-                    !is_redis || !quorate_crdt::is_removal(&item.payload)
-                });
-            }),
             // The two elements of a push differ only in their last byte.
             Mutant::ReorderLists
                 if merge
@@ -753,6 +759,12 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
             if world.cluster.hosts.iter().any(|host| host.node.is_none()) =>
         {
             *clock_ms = world.clock_ms(to);
+        }
+        (
+            Mutant::GrantEverySeal | Mutant::GrantNoSeal,
+            MaintenanceReply::Known { previous_run, .. },
+        ) => {
+            *previous_run = world.mutator.sealed_runs.get(&to).copied();
         }
         (Mutant::ForgetCommits, MaintenanceReply::Known { commit, .. }) => *commit = 0,
         (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {

@@ -131,6 +131,15 @@ impl World {
         self.handle_input(i, Input::ClockStep(self.reported_clock_ms(i)));
     }
 
+    /// Advances the monotonic and wall clocks of all nodes without running any event, as if the
+    /// whole cluster had stalled. The virtual time stays.
+    pub(crate) fn skip_time(&mut self, duration_us: u64) {
+        for i in 0..self.cluster.hosts.len() {
+            self.cluster.hosts[i].skipped_us += duration_us;
+            self.send_host_stats(i);
+        }
+    }
+
     /// Starts a graceful shutdown of a running node. It restarts after `restart_us`, or once it has
     /// stopped if that takes longer.
     pub(crate) fn request_shutdown(&mut self, node: usize, restart_us: u64) {
@@ -209,7 +218,7 @@ impl World {
         let mut handler = InputHandler {
             node,
             disk: &host.disk,
-            now: Time(self.now - host.suspended_us),
+            now: Time(self.now + host.skipped_us - host.suspended_us),
             out: &mut out,
         };
         let span = log_span(self.now);
@@ -447,7 +456,8 @@ impl World {
     /// Returns a node's wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) fn clock_ms(&self, i: usize) -> u64 {
         let host = &self.cluster.hosts[i];
-        (EPOCH_MS + self.now / 1_000).saturating_add_signed(host.offset_ms + host.jump_ms)
+        let elapsed_ms = (self.now + host.skipped_us) / 1_000;
+        (EPOCH_MS + elapsed_ms).saturating_add_signed(host.offset_ms + host.jump_ms)
     }
 
     /// Returns the wall-clock time that a node's driver reports to it.

@@ -243,6 +243,26 @@ fn additions_inherit_a_missed_first_ttl() {
 
 #[test]
 #[ignore = "slow"]
+fn only_later_additions_survive_a_delete_or_a_deadline() {
+    first_seeds_hold(10, &Profile::focused(TargetScenario::Survivors), &[]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn busy_counters_keep_working_through_a_weekend() {
+    let profile = Profile::focused(TargetScenario::Weekend);
+    first_seeds_hold(2, &profile, &["weekend with a lost node"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn sixty_rolling_restarts_add_no_totals() {
+    let profile = Profile::focused(TargetScenario::Successions);
+    first_seeds_hold(2, &profile, &["sealed disk started twice"]);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_machine_with_a_wrong_clock_is_corrected() {
     let profile = Profile::focused(TargetScenario::WrongClock);
     first_seeds_hold(4, &profile, &["clock step of several nodes"]);
@@ -592,4 +612,15 @@ fn invariants_hold_with_a_lifecycle() {
         .chain([removed_node_is_the_last_to_purge])
         .map(|seed| (seed, Profile::LIFECYCLE));
     hold(pinned.into_iter().chain(others), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_script_may_find_its_value_expired_in_the_home_region() {
+    let profile = Profile {
+        faults: false,
+        partitions: 2,
+        ..Profile::REGIONS
+    };
+    assert_eq!(quorate_sim::run_seed(135, &profile).violations, [""; 0]);
 }

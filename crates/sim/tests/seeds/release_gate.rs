@@ -95,6 +95,13 @@ test_mutants! {
     TrimHints
     CatchUpWithoutChunks
     PruneRetriedIds
+    EvictOldestIds
+    ForgetPlainIds
+    LoseWriteTimes
+    LoseResets
+    LoseBaselines
+    GrantEverySeal
+    GrantNoSeal
     HideDuplicates
     ChargeRemovedDuplicates
     MissFirstTtl

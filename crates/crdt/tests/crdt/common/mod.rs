@@ -23,6 +23,8 @@ pub struct Replica {
     dot_cache: DotCache,
     pub limits: Limits,
     pub sync_state: SyncState,
+    /// False at feature level 1.
+    pub stores_write_times: bool,
 }
 
 impl Replica {
@@ -34,8 +36,14 @@ impl Replica {
             last_counter: 0,
             dot_cache: DotCache::new(1 << 20),
             limits: Limits::default(),
-            sync_state: SyncState::Majority,
+            sync_state: SyncState::SYNCED,
+            stores_write_times: true,
         }
+    }
+
+    /// The replica loses contact with the others.
+    pub fn cut_off(&mut self, at_ms: u64) {
+        self.sync_state = SyncState::unknown(at_ms);
     }
 
     /// After every open, the vnode creates dots under another actor.
@@ -90,6 +98,8 @@ impl Replica {
             clock: &self.seen,
             limits: self.limits,
             sync_state: self.sync_state,
+            stores_write_times: self.stores_write_times,
+            actor: Some(actor),
             random: self.actor.0 as u16,
             ..inputs(&self.record, now_ms)
         };
@@ -181,7 +191,9 @@ pub fn inputs(own: &Record, now_ms: u64) -> WriteContext<'_> {
         random: 0,
         clock: &NOTHING.1,
         marks_absent: true,
-        sync_state: SyncState::Majority,
+        sync_state: SyncState::SYNCED,
+        stores_write_times: true,
+        actor: None,
         now_ms,
         not_before_ms: 0,
         limits: Limits::default(),
@@ -202,6 +214,13 @@ pub fn named(operation: Operation, id: &str) -> Write {
         id: Some(OpId::parse(id).unwrap()),
         ..plain(operation)
     }
+}
+
+/// A UUIDv7 with this creation time.
+pub fn uuid_v7(made_ms: u64, number: u64) -> String {
+    let high = made_ms >> 16;
+    let low = made_ms & 0xffff;
+    format!("{high:08x}-{low:04x}-7000-8000-{number:012x}")
 }
 
 pub fn add(element: &str) -> Write {

@@ -8,7 +8,7 @@ mod redis_limits;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 use quorate_crdt::{
     Action, Change, ExpiryRule, ExpiryUpdate, KeyCommand, LazyIndex, Limits, OperationBatch,
-    ValueKind, Write, WriteContext,
+    SyncState, ValueKind, Write, WriteContext,
 };
 
 use crate::common::{START_MS, inputs};
@@ -59,6 +59,8 @@ struct IndexedReplica {
     now_ms: u64,
     limits: Limits,
     is_conditional: bool,
+    stores_write_times: bool,
+    sync_state: SyncState,
     /// The operations that the index has served, and those that it has declined.
     served: usize,
     declined: usize,
@@ -78,6 +80,8 @@ impl IndexedReplica {
             now_ms: START_MS,
             limits: Limits::default(),
             is_conditional: false,
+            stores_write_times: true,
+            sync_state: SyncState::SYNCED,
             served: 0,
             declined: 0,
         }
@@ -89,6 +93,9 @@ impl IndexedReplica {
             clock: &self.seen,
             limits: self.limits,
             is_conditional: self.is_conditional,
+            stores_write_times: self.stores_write_times,
+            sync_state: self.sync_state,
+            actor: Some(self.last_dot.actor),
             random: self.last_dot.actor.0 as u16,
             ..inputs(&self.record, self.now_ms)
         };

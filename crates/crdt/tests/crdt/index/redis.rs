@@ -173,6 +173,7 @@ fn the_index_serves_all_ordinary_commands() {
 #[test]
 fn the_index_serves_a_hash_that_evicts_its_removed_fields() {
     let mut replica = indexed(1, "HSET a 1");
+    replica.stores_write_times = false;
     for round in 0..12 {
         for template in ["HINCRBY @ 1", "HDEL @"] {
             let lines = (0..10).map(|i| template.replace('@', &format!("{round}.{i}")));

@@ -53,6 +53,14 @@ impl ProposerTable {
         self.rounds.contains_key(&id)
     }
 
+    /// The vnodes with proposed entries that may never be chosen.
+    pub(crate) fn with_unchosen_entries(&self) -> impl Iterator<Item = VnodeId> {
+        let proposers = self.all.values();
+        proposers
+            .filter(|it| it.has_unchosen())
+            .map(|it| it.vnode())
+    }
+
     /// The acceptors that have voted for a vnode's round in flight, and when.
     pub(crate) fn votes(&self, vnode: VnodeId) -> Vec<(NodeId, Time)> {
         let round = self.all.get(&vnode).and_then(|proposer| proposer.round());

@@ -86,6 +86,11 @@ impl Proposer {
         self.term.as_ref().map(Term::id)
     }
 
+    /// See [`Term::has_unchosen`].
+    pub(super) fn has_unchosen(&self) -> bool {
+        self.term.as_ref().is_some_and(Term::has_unchosen)
+    }
+
     pub(super) fn round(&self) -> Option<&Round> {
         self.round.as_ref()
     }

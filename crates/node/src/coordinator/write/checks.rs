@@ -25,6 +25,7 @@ pub(crate) fn check_writable(
     requirements: &WriteRequirements,
 ) -> Result<(), Rejection> {
     cx.check_reachable(&requirements.pw)?;
+    cx.check_reachable(&requirements.fence)?;
     for needed in [&requirements.w, &requirements.dw] {
         if requirements.sloppy {
             cx.check_reachable_sloppy(target, needed)?;
@@ -46,6 +47,7 @@ pub(crate) fn check_space_and_clock(
         if plan.write.adds() {
             cx.replica.disk.check_space_for_bucket(target.id)?;
             cx.check_peer_space(target, &requirements.pw, false)?;
+            cx.check_peer_space(target, &requirements.fence, false)?;
             cx.check_peer_space(target, &requirements.w, requirements.sloppy)?;
             cx.check_peer_space(target, &requirements.dw, requirements.sloppy)?;
         }

@@ -143,7 +143,7 @@ impl KeyWritePlan {
             return false;
         }
         let is_holder = |node| self.read_holders.contains(&node);
-        [&requirements.w, &requirements.pw]
+        [&requirements.w, &requirements.pw, &requirements.fence]
             .iter()
             .all(|quorum| quorum.quorum_state(is_holder, |_| false) == QuorumState::Reached)
     }
@@ -264,17 +264,22 @@ impl WritePlan {
             key.plan.is_read_replicated =
                 key.plan.read.is_some() && key.is_read_replicated(requirements);
         }
-        // Only writes that prune operation ids need the sync state. The others skip the lookup and
-        // assume the worst case.
-        let sync_state = if self.keys.iter().any(|key| key.plan.may_prune_ids()) {
+        // Only collections keep metadata for other replicas. Other writes skip the lookup.
+        let sync_state = if self
+            .keys
+            .iter()
+            .any(|key| key.target.policy.values.has_items)
+        {
             cx.sync_state(vnode)
         } else {
-            SyncState::Behind
+            SyncState::SYNCED
         };
+        let is_linearizable = self.target().policy.is_linearizable();
         VnodeWrite {
             hint_for: None,
             vnode,
             sync_state,
+            stores_write_times: cx.layouts.is_at_level_2() && !is_linearizable,
             chunk_ids_max: cx.config.limits.chunk_ids_max,
             totals_bytes_max: cx.config.limits.totals_bytes_max,
             id_bytes_max: cx.config.limits.id_bytes_max,

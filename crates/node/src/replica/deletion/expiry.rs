@@ -38,10 +38,7 @@ pub(crate) const DATA_BYTES_MIN: usize = 256;
 /// result is empty while an expired value hides other values, which the [pruner](crate::gc::prune)
 /// must delete first.
 pub(crate) fn expired(record: &Record, at_ms: u64) -> DotSet {
-    let mut dots = DotSet::new();
-    for range in record.expired(at_ms) {
-        dots.insert(range.dot);
-    }
+    let dots = quorate_crdt::deletable_dots(record, at_ms);
     if !dots.is_empty() && quorate_crdt::hides_others(record) {
         DotSet::new()
     } else {

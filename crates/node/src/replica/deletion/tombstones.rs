@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
+use quorate_causal::{DotSet, DotView as _, Record, Union};
 use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
@@ -115,13 +115,17 @@ impl<W> Replica<W> {
         confirmed.subtract(&live_dots(record));
         let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
         confirmed.join(&removed.intersection(&expired));
-        let kept = record
-            .live()
-            .iter()
-            .filter(|s| !s.is_expiry() && !removed.contains(s.range.dot));
-        let used: BTreeSet<ExpiryTime> = kept.map(Sibling::value_name).collect();
-        let still_used = record.expiries().filter(|s| used.contains(&s.value_name()));
-        confirmed.subtract(&still_used.map(|expiry| expiry.range.dot).collect());
+        let mut used = BTreeSet::new();
+        let mut expiries = Vec::new();
+        for (sibling, end_ms) in record.live_with_deadlines() {
+            if sibling.is_expiry() {
+                expiries.push((sibling.range.dot, end_ms));
+            } else if !removed.contains(sibling.range.dot) {
+                used.insert(end_ms);
+            }
+        }
+        expiries.retain(|(_, end_ms)| used.contains(end_ms));
+        confirmed.subtract(&expiries.into_iter().map(|(dot, _)| dot).collect());
         Ok(confirmed)
     }
 

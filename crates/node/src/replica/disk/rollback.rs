@@ -199,6 +199,11 @@ impl RollbackDetector {
         known.map_or(0, |k| k.before.max(k.number))
     }
 
+    /// The id of this run.
+    pub(crate) fn run_id(&self) -> u128 {
+        self.open
+    }
+
     /// The id of a peer's latest run. It is 0 for this node, and for a peer that has not reported
     /// yet.
     pub(crate) fn peer_run_id(&self, node: NodeId) -> u128 {

@@ -204,6 +204,10 @@ pub(super) fn stream(vnode: VnodeId) -> Vec<u8> {
 /// clean shutdown and the next start.
 pub(super) const HASHES_NONCE: &[u8] = b"sums-nonce";
 
+/// The row with the actor ids that the next run may resume. It exists only between a clean shutdown
+/// and the next start.
+pub(super) const SEAL: &[u8] = b"seal";
+
 /// The prefix of the rows that store Merkle tree hashes.
 pub(super) const HASHES: &[u8] = b"sums/";
 

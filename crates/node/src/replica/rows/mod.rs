@@ -19,6 +19,7 @@ pub(super) mod meta;
 pub(crate) mod prefetch;
 pub(crate) mod records;
 pub(super) mod residual;
+pub(crate) mod seal;
 pub(crate) mod snapshots;
 pub(crate) mod tombstone_index;
 pub(super) mod vnode_rows;

@@ -3,6 +3,7 @@
 //!
 //! *Invariant:* only [`Vnodes`] loads a dot clock.
 
+mod actors;
 mod completeness;
 pub(crate) mod dots;
 pub(crate) mod hashes;

@@ -9,9 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
-use quorate_crdt::{
-    Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, SyncState, WriteContext,
-};
+use quorate_crdt::{Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, WriteContext};
 use quorate_protocol::{Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::RngExt as _;
 
@@ -60,12 +58,6 @@ impl KeyMutation {
             || self.expiry_read == ExpiryReadState::Tried
             || (self.replicas_agree && self.write.reads_only_for_bounds());
         !is_freshness_check || !read.missing_in(record).is_empty()
-    }
-
-    /// Whether the write is an increment or a removal, which may drop expired operation ids.
-    pub(crate) fn may_prune_ids(&self) -> bool {
-        self.write.increments_counter()
-            || (self.rules.properties().has_items && self.write.removes())
     }
 
     fn limits(&self, write: &VnodeWrite) -> Limits {
@@ -351,12 +343,6 @@ impl<W> Replica<W> {
             self.wall_clock.check_expiry_is_confirmed(record)?;
             self.wall_clock.check_expiry_is_confirmed(read)?;
         }
-        // A clock that is ahead would prune operation ids that retries still need.
-        let sync_state = if self.wall_clock.is_confirmed() {
-            write.sync_state
-        } else {
-            SyncState::Behind
-        };
         let inputs = WriteContext {
             own: record,
             read,
@@ -367,7 +353,9 @@ impl<W> Replica<W> {
                 Role::Fallback => &no_dots,
             },
             marks_absent,
-            sync_state,
+            sync_state: write.sync_state,
+            stores_write_times: write.stores_write_times,
+            actor: generator.last_dot().map(|dot| dot.actor),
             now_ms: if keeps_expired { 0 } else { now_ms },
             random,
             not_before_ms: write.not_before_ms,

@@ -5,7 +5,7 @@
 //! first reads a quorum, and the write then runs against the merged record.
 
 use quorate_causal::Record;
-use quorate_crdt::{Action, Operation};
+use quorate_crdt::{Action, CrdtExpiry, ExpiryRule, ExpiryUpdate, Operation, VisibleValue};
 use quorate_protocol::Rejection;
 
 use crate::replica::records::cache::LoadedRecord;
@@ -38,14 +38,14 @@ pub(crate) enum ExpiryReadState {
 }
 
 impl VnodeWrite {
-    /// Discards the results of the reads that have found a first TTL. Returns whether there were
-    /// any.
-    pub(crate) fn discard_first_ttl_reads(&mut self) -> bool {
+    /// Discards the results of the reads that have found a first TTL, except for the deadline,
+    /// which then applies if the write creates a value. Returns whether there were any.
+    pub(crate) fn discard_first_ttl_reads(&mut self, now_ms: u64) -> bool {
         let mut has_discarded = false;
         for key in &mut self.keys {
             if key.expiry_read == ExpiryReadState::FoundFirstTtl {
                 key.expiry_read = ExpiryReadState::NotTried;
-                key.read = None;
+                key.inherit_deadline(now_ms);
                 has_discarded = true;
             }
         }
@@ -54,6 +54,21 @@ impl VnodeWrite {
 }
 
 impl KeyMutation {
+    /// Replaces the result of the pre-read with its deadline, unless the write sets another one.
+    fn inherit_deadline(&mut self, now_ms: u64) {
+        let read = self.read.take().unwrap_or_default();
+        if let Ok(Some(view)) = self.rules.show(&read, now_ms)
+            && let VisibleValue::Crdt(_, CrdtExpiry { at_ms, .. }) = view.content
+            && let Action::Change(change) = &mut self.write.action
+            && change
+                .expiry
+                .is_none_or(|own| own.rule == ExpiryRule::IfNew)
+        {
+            let rule = ExpiryRule::IfNew;
+            change.expiry = Some(ExpiryUpdate { at_ms, rule });
+        }
+    }
+
     /// Whether the write's effect depends on which values have expired. Any other write either
     /// replaces the value regardless of its expiry, or changes nothing.
     pub(super) fn depends_on_expiry(&self) -> bool {

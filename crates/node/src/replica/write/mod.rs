@@ -62,6 +62,7 @@ pub(crate) struct VnodeWrite {
     pub(crate) totals_bytes_max: usize,
     pub(crate) id_bytes_max: usize,
     pub(crate) sync_state: SyncState,
+    pub(crate) stores_write_times: bool,
 }
 
 /// The change that a client write makes to one key.

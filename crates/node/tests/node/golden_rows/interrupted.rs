@@ -2,9 +2,10 @@
 //! right after [`NODE`] has committed the row, and must continue from there.
 
 use bytes::Bytes;
+use quorate_crdt::Value;
 use quorate_protocol::{
-    ApplyLayoutRequest, HandshakeRequest, KeyspacePurgeStage, MaintenanceReply, MaintenanceRequest,
-    Request,
+    ApplyLayoutRequest, BucketKind, HandshakeRequest, KeyspacePurgeStage, MaintenanceReply,
+    MaintenanceRequest, Request,
 };
 use quorate_ring::{Keyspace, Replication, ReplicationChange};
 use quorate_storage::Family;
@@ -266,4 +267,27 @@ pub(super) fn check_adopted_dots(rows: &Rows) {
     assert!(!c.dot_clock(NODE).contains(foreign_dot(1)));
     let seen = c.nodes[NODE].inspect().seen_dots(BUCKET, 0, KEY).unwrap();
     assert!(seen.contains(foreign_dot(1)));
+}
+
+// ---- Sealed actor ids ----
+
+pub(super) fn write_seal() -> Rows {
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    c.run_for(2 * SECOND);
+    c.change(NODE, increment(1).with(w(3)));
+    let storage = c.nodes.remove(NODE).into_storage();
+    storage.close_with(&mut || ()).unwrap();
+    synced_rows(&c)
+}
+
+/// The grantor has restarted too, so the node must not resume its actor id.
+pub(super) fn check_seal(rows: &Rows) {
+    let mut c = start_on(rows, &ONE_REGION, no_maintenance());
+    c.advance_clocks(10 * SECOND);
+    connect_all(&mut c);
+    c.run_for(2 * SECOND);
+    c.change(NODE, increment(1).with(w(3)));
+    assert_eq!(c.value(NODE), Some(Value::Counter(2)));
+    assert_eq!(c.record(NODE, KEY).live().len(), 2);
+    assert!(meta_values(&c, "seal").is_empty());
 }

@@ -24,7 +24,7 @@ const UPDATE: &str = "QUORATE_UPDATE_GOLDEN";
 
 /// The checks also run on the rows of releases, so keep the names, keys and values that they
 /// expect.
-const SCENARIOS: [Scenario; 8] = [
+const SCENARIOS: [Scenario; 10] = [
     Scenario {
         name: "values",
         write: values::write,
@@ -64,6 +64,16 @@ const SCENARIOS: [Scenario; 8] = [
         name: "adopted dots",
         write: interrupted::write_adopted_dots,
         check: interrupted::check_adopted_dots,
+    },
+    Scenario {
+        name: "collection at level 1",
+        write: values::write_at_level_1,
+        check: values::check_at_level_1,
+    },
+    Scenario {
+        name: "seal",
+        write: interrupted::write_seal,
+        check: interrupted::check_seal,
     },
 ];
 

@@ -16,13 +16,16 @@ const EXPIRES_MS: u64 = NOON + 3_600_000;
 
 // ---- Writing the rows ----
 
-pub(super) fn write() -> Rows {
-    // A low threshold keeps the snapshot short enough to be shown in full.
-    let limits = Limits {
+/// A low threshold keeps a snapshot short enough to be shown in full.
+fn limits() -> Limits {
+    Limits {
         snapshot_items_min: 8,
         ..with_gc()
-    };
-    let mut c = Cluster::expiring_with(NODES, BucketKind::MultiValue, limits);
+    }
+}
+
+pub(super) fn write() -> Rows {
+    let mut c = Cluster::expiring_with(NODES, BucketKind::MultiValue, limits());
 
     // A layout change stores the layouts and their history.
     c.apply(0, layout_of(2, 0..NODES, &[]));
@@ -83,12 +86,7 @@ pub(super) fn write() -> Rows {
     c.store(0, put(KEY, "v").in_bucket("linearizable"));
     assert_eq!(c.log_entries(), 3);
 
-    // A large set has a run-length encoded snapshot, and a head with an addition and a removal.
-    let initial: Vec<_> = "a b c d e f g h i j k l m n o p".split(' ').collect();
-    for write in [elements(&initial, &[]), elements(&["new"], &["b"])] {
-        let write = write.with_keys(|write| write.key = "collection".into());
-        c.write(0, write.in_bucket(BucketKind::Set.name()));
-    }
+    write_collection(&mut c);
 
     // An interrupted layout vote leaves promises.
     c.submit(0, layout_of(3, 0..NODES, &[]));
@@ -105,6 +103,25 @@ pub(super) fn write() -> Rows {
     // A planned stop stores the sums of the Merkle trees.
     let storage = c.nodes.remove(first).into_storage();
     storage.close_with(&mut || ()).unwrap();
+    synced_rows(&c)
+}
+
+/// A large set has a run-length encoded snapshot, and a head with an addition and a removal.
+fn write_collection(c: &mut Cluster) {
+    let initial: Vec<_> = "a b c d e f g h i j k l m n o p".split(' ').collect();
+    for write in [elements(&initial, &[]), elements(&["new"], &["b"])] {
+        let write = write.with_keys(|write| write.key = "collection".into());
+        c.write(0, write.in_bucket(BucketKind::Set.name()));
+    }
+}
+
+/// Items have no write times at feature level 1.
+pub(super) fn write_at_level_1() -> Rows {
+    let mut c = Cluster::expiring_with(NODES, BucketKind::MultiValue, limits()).at_level_1();
+    let create = BucketAction::Create(with_kind(BucketKind::Set));
+    c.call_and_wait(0, bucket("set", create)).bucket();
+    c.run_for(2 * SECOND);
+    write_collection(&mut c);
     synced_rows(&c)
 }
 
@@ -187,8 +204,7 @@ fn assert_values(c: &mut Cluster) {
 
     assert_eq!(read_crdt(c, "counter", KEY), Value::Counter(1));
     assert_eq!(Some(read_crdt(c, "set", KEY)), set(&["element"]));
-    let collection: Vec<_> = "a c d e f g h i j k l m n o p new".split(' ').collect();
-    assert_eq!(Some(read_crdt(c, "set", "collection")), set(&collection));
+    assert_collection(c);
     let field = (
         "a_register".parse().unwrap(),
         Value::Register("text".into()),
@@ -196,6 +212,18 @@ fn assert_values(c: &mut Cluster) {
     assert_eq!(read_crdt(c, "map", KEY), Value::Map([field].into()));
     let response = c.call_and_wait(0, run(KEY, "HGET field").in_bucket("redis"));
     assert_eq!(reply_in(&response), Reply::Bulk("v".into()));
+}
+
+pub(super) fn check_at_level_1(rows: &Rows) {
+    let mut c = start_on(rows, &["here"; NODES], with_gc());
+    connect_all(&mut c);
+    c.run_for(2 * SECOND);
+    assert_collection(&mut c);
+}
+
+fn assert_collection(c: &mut Cluster) {
+    let collection: Vec<_> = "a c d e f g h i j k l m n o p new".split(' ').collect();
+    assert_eq!(Some(read_crdt(c, "set", "collection")), set(&collection));
 }
 
 fn read_crdt(c: &mut Cluster, bucket: &str, key: &str) -> Value {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_node::{Config, DataLossCause, HostStats, Input};
+use quorate_ring::{Layout, LayoutSpec};
 use quorate_storage::memory::{Access, MemoryDisk};
 use quorate_storage::{CommitEvent, Family};
 
@@ -156,6 +157,21 @@ impl Cluster {
         self.disconnect(at);
         self.restart(at, usize::MAX);
         self.reconnect(at);
+    }
+
+    /// Restarts the nodes of a new cluster on a first layout at feature level 1.
+    pub(crate) fn at_level_1(mut self) -> Self {
+        let spec = LayoutSpec {
+            partitions: self.layout.partitions(),
+            ..LayoutSpec::new(1, self.layout.nodes().to_vec())
+        };
+        self.layout = Layout::first(self.layout.cluster(), spec).unwrap();
+        for at in 0..self.nodes.len() {
+            self.reboot(at);
+        }
+        self.advance_clocks(SECOND);
+        self.run_for(10 * SECOND);
+        self
     }
 
     /// Rolls a node's disk back to an old copy, and restarts the node without connections.

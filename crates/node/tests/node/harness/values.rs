@@ -21,6 +21,11 @@ pub(crate) fn increment(by: i64) -> Request {
     change(&Operation::Increment(by))
 }
 
+/// A UUIDv7 whose time is so far ahead that no test finds it too old.
+pub(crate) fn uuid_v7(number: u64) -> String {
+    format!("10000000-0000-7000-8000-{number:012x}")
+}
+
 /// An increment with an operation id. `retry` marks a retry.
 pub(crate) fn increment_with_id(by: i64, id: &str, retry: bool) -> Request {
     change_with_id(&[Operation::Increment(by)], id, retry)

@@ -205,6 +205,7 @@ pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 14] {
             MaintenanceReply::Known {
                 commit: 1_024,
                 clock_ms: 1_700_000_000_000,
+                previous_run: None,
             },
         ),
         (

@@ -5,6 +5,7 @@ use rand::seq::IndexedRandom;
 
 use super::*;
 use crate::requests::write_one;
+use crate::workloads::script::uuid_v7;
 
 /// Maximum number of times that a client sends an increment whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 5;
@@ -33,7 +34,10 @@ fn remove_field(field: &str) -> Operation {
 fn build_change_action(id: u64, operations: &[Operation]) -> Action {
     Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
-        op_id: Some(format!("operation {id}")),
+        op_id: Some(match id % 8 {
+            0 => format!("operation {id}"),
+            _ => uuid_v7(id),
+        }),
         retry: false,
         lifetime: None,
     })

@@ -19,7 +19,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use self::mix::CrdtMix;
-use crate::focus::{ID_EXPIRY_US, ISOLATED_NODE, TargetScenario};
+use crate::focus::{ID_EXPIRY_US, TargetScenario};
 use crate::history::Outcome;
 use crate::profile::Profile;
 use crate::random::stream;
@@ -195,25 +195,10 @@ impl CrdtWorkload {
         world.schedule(pause, Event::Begin(CALLERS, client));
     }
 
-    fn draw_node(&mut self, world: &World, client: Option<usize>) -> usize {
-        let is_retry = client
-            .and_then(|client| self.clients[client].busy.as_ref())
-            .is_some_and(|operation| operation.attempts > 1);
-        // Never send a retry to the isolated node. As a known limitation, the increment would count
-        // twice, because the connected majority prunes the first attempt's operation id.
-        let avoids_isolated = is_retry && expires_operation_ids(&world.profile);
-        loop {
-            let node = self.rng.random_range(0..world.cluster.hosts.len());
-            if !avoids_isolated || node != ISOLATED_NODE {
-                return node;
-            }
-        }
-    }
-
     /// Sends a request to a random node.
     fn submit(&mut self, world: &mut World, client: Option<usize>, request: Request) {
         self.next_caller += 1;
-        let node = self.draw_node(world, client);
+        let node = self.rng.random_range(0..world.cluster.hosts.len());
         let mut header = header_with_timeout(draw_timeout_ms(&mut self.rng));
         let session = client.and_then(|client| self.clients[client].session.as_ref());
         let key = request.target().map_or("", |(_, key)| key);

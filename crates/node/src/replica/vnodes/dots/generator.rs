@@ -7,10 +7,12 @@ use rand::Rng;
 /// The actor id of a vnode, and the counters that it has used.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DotGenerator {
-    /// The actor id, chosen anew for the first dot after each start (rule R1). If an earlier id
-    /// were reused, a node restored from a disk copy would create dots that other nodes already
-    /// know.
+    /// The actor id, chosen anew for the first dot after a start unless it is resumed (rule R1). If
+    /// an earlier id were simply reused, a node restored from a disk copy would create dots that
+    /// other nodes already know.
     actor: Option<Actor>,
+    /// The last dot before a clean shutdown, whose actor id the vnode may resume or has resumed.
+    sealed: Option<Dot>,
     /// The last counter that was used. It is separate from the clock, because a dot that was
     /// created but never committed leaves a gap in the clock.
     last_counter: u64,
@@ -21,6 +23,38 @@ pub(crate) struct DotGenerator {
 }
 
 impl DotGenerator {
+    /// Creates a generator that can [resume](Self::resume) after the dot `sealed`.
+    pub(crate) fn from_sealed(sealed: Dot) -> Self {
+        DotGenerator {
+            sealed: Some(sealed),
+            has_counted: true,
+            ..DotGenerator::default()
+        }
+    }
+
+    /// Returns the dot after which the next run may continue. `None` if a new actor id costs
+    /// nothing, because this one has no counter total that it could continue.
+    pub(crate) fn to_sealed(&self) -> Option<Dot> {
+        let has_totals = self.has_counted && !self.has_old_total;
+        has_totals.then(|| self.last_dot()).flatten()
+    }
+
+    /// Continues with the sealed actor id, unless the vnode has already chosen another one.
+    pub(crate) fn resume(&mut self) {
+        if let (None, Some(sealed)) = (self.actor, self.sealed) {
+            self.actor = Some(sealed.actor);
+            self.last_counter = sealed.counter;
+        }
+    }
+
+    /// Gives up an actor id from before the start, because the node may have lost its totals.
+    pub(crate) fn abandon_sealed(&mut self) {
+        let sealed = self.sealed.take();
+        if sealed.is_some_and(|sealed| self.actor == Some(sealed.actor)) {
+            *self = DotGenerator::default();
+        }
+    }
+
     /// Allocates the next dot.
     pub(crate) fn next_dot(&mut self, rng: &mut impl Rng) -> Dot {
         let actor = *self.actor.get_or_insert_with(|| {
@@ -50,7 +84,8 @@ impl DotGenerator {
     /// Records that a lost value was restored to this vnode. If this actor wrote the value, the
     /// value may be an outdated counter total.
     pub(crate) fn on_value_restored(&mut self, dot: Dot) {
-        self.has_old_total |= self.has_counted && self.actor == Some(dot.actor);
+        let actor = self.actor.or(self.sealed.map(|sealed| sealed.actor));
+        self.has_old_total |= self.has_counted && actor == Some(dot.actor);
     }
 
     /// Records that a record is corrupt or lost. It may have contained the latest total of this
@@ -61,7 +96,10 @@ impl DotGenerator {
 
     /// Whether this vnode has created the dot since startup, judging by its actor id.
     pub(crate) fn has_created(&self, dot: Dot) -> bool {
-        self.actor == Some(dot.actor)
+        let is_from_earlier_run = self
+            .sealed
+            .is_some_and(|sealed| sealed.actor == dot.actor && dot.counter <= sealed.counter);
+        self.actor == Some(dot.actor) && !is_from_earlier_run
     }
 
     /// Whether a record contains a dot with this actor id that the vnode never created.
@@ -113,5 +151,27 @@ mod tests {
         assert_eq!(actor_of_increment(&mut generator), second);
         generator.on_record_lost();
         assert_ne!(actor_of_increment(&mut generator), second);
+    }
+
+    #[test]
+    fn a_sealed_actor_is_resumed_only_if_its_totals_are_intact() {
+        let mut rng = <rand_chacha::ChaCha12Rng as rand::SeedableRng>::from_seed([0; 32]);
+        let sealed = Dot {
+            actor: Actor(1),
+            counter: 7,
+        };
+        let mut next_after = |event: fn(&mut DotGenerator, Dot)| {
+            let mut generator = DotGenerator::from_sealed(sealed);
+            event(&mut generator, sealed);
+            generator.resume();
+            generator.prepare_for_increment();
+            let next = generator.next_dot(&mut rng);
+            assert!(generator.has_created(next) && !generator.has_created(sealed));
+            (next.actor == sealed.actor).then_some(next.counter)
+        };
+        assert_eq!(next_after(|_, _| {}), Some(8));
+        assert_eq!(next_after(DotGenerator::on_value_restored), None);
+        assert_eq!(next_after(|generator, _| generator.on_record_lost()), None);
+        assert_eq!(next_after(|generator, _| generator.abandon_sealed()), None);
     }
 }
