@@ -16,6 +16,7 @@ const GUIDE: &str = include_str!("../../docs/operating/maintenance.md");
 const FIELDS: usize = 500;
 const NAME_BYTES: usize = 1_000;
 const RESTARTS: usize = 14;
+const REPEATS_MAX: usize = 3;
 
 fn field_name(number: usize) -> String {
     format!("{number:0NAME_BYTES$}")
@@ -65,7 +66,14 @@ fn follow_guide(cluster: &Cluster, bucket: &str) {
             .arg(quorate())
             .current_dir(&dir)
             .env("QUORATE_CONFIG", cluster.client_config());
-        let _ = quorate_tests::run(&mut shell).expect(0);
+        // The guide says to repeat a write whose outcome is unknown, as on a busy machine.
+        let mut output = quorate_tests::run(&mut shell);
+        for _ in 0..REPEATS_MAX {
+            if output.stderr.contains("outcome unknown") {
+                output = quorate_tests::run(&mut shell);
+            }
+        }
+        let _ = output.expect(0);
     }
 }
 

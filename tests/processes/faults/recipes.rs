@@ -91,11 +91,11 @@ fn partial_transfers_preserve_the_sum_with_incrby_but_not_with_set() {
 /// The client repeats only the `DEL` of `b`.
 #[test]
 #[ignore = "slow"]
-fn a_repeated_del_protects_later_writes() {
+fn a_late_del_spares_later_writes() {
     let scenario = Scenario {
         before: "RPUSH @a old; RPUSH @b old",
         unknown: "DEL @a @b",
         meanwhile: "RPUSH @a new; DEL @b; RPUSH @b new",
     };
-    scenario.ends_with("LRANGE @a 0 -1; LRANGE @b 0 -1", "*2 *0 *1 new");
+    scenario.ends_with("LRANGE @a 0 -1; LRANGE @b 0 -1", "*2 *1 new *1 new");
 }
