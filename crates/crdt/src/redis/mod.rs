@@ -190,7 +190,8 @@ impl Format for Redis {
     }
 
     fn counts_toward_totals(&self, payload: &[u8]) -> bool {
-        item::counts_toward_totals(payload)
+        // A reset is charged only until all replicas have it.
+        item::counts_toward_totals(payload) && !item::is_removal(payload)
     }
 
     fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
