@@ -1,6 +1,7 @@
 //! The parts that all CRDTs share: their trait, operations, values, causal contexts, timestamps,
 //! expiry times and counter shards.
 
+pub(crate) mod baselines;
 pub(crate) mod context;
 pub(crate) mod difference;
 pub(crate) mod expiry;

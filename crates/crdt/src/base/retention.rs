@@ -43,6 +43,12 @@ impl RetentionBudget {
         bytes: 128 << 10,
     };
 
+    /// The budget for the [snapshots](crate::base::baselines) that one write stores.
+    pub(crate) const SNAPSHOTS: RetentionBudget = RetentionBudget {
+        items: 1_000,
+        bytes: 128 << 10,
+    };
+
     /// Deducts one item of this size from the budget if it fits, and returns whether it did.
     pub(crate) fn take(&mut self, bytes: usize) -> bool {
         let fits = self.items > 0 && bytes <= self.bytes;

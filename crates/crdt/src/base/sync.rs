@@ -8,7 +8,7 @@ const SKEW_MS: u64 = 5_000;
 
 /// The time within which replicas that are in contact exchange a write, even if its first message
 /// is lost: many anti-entropy intervals, in milliseconds.
-const CONVERGED_MS: u64 = 600_000;
+pub(crate) const CONVERGED_MS: u64 = 600_000;
 
 /// What the writing vnode knows about its other replicas. Times are in milliseconds since the Unix
 /// epoch.

@@ -1,7 +1,7 @@
 //! Encodings of signed varints and strings, in addition to those of `quorate-causal`.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, Reader, put_varint};
+use quorate_causal::{DecodeError, Dot, Reader, put_varint};
 
 /// Encodes a format version byte, followed by the output of `put`.
 pub(crate) fn encode_versioned(format: u8, put: impl FnOnce(&mut BytesMut)) -> Bytes {
@@ -28,6 +28,17 @@ pub(crate) fn decode_versioned<T>(
     } else {
         Err(DecodeError::NotCanonical("trailing bytes"))
     }
+}
+
+pub(crate) fn put_dot(out: &mut BytesMut, dot: Dot) {
+    out.put_u128(dot.actor.0);
+    put_varint(out, dot.counter);
+}
+
+pub(crate) fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
+    let actor = reader.actor()?;
+    let counter = reader.varint()?;
+    Ok(Dot { actor, counter })
 }
 
 /// Writes a signed number of up to 128 bits: zigzag, then LEB128.

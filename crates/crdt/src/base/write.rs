@@ -120,30 +120,6 @@ impl<'a> WriteContext<'a> {
         Expiry::default().written_at(self.written_ms())
     }
 
-    /// Returns the ranges that an increment removes, given the earlier `versions` of its counter
-    /// total, oldest first.
-    ///
-    /// A replica that is out of contact may delete the value, or let it expire. So the version that
-    /// it is most likely to know stays as a *baseline*. Only the increments since then will remain.
-    pub(crate) fn replaced_versions<'s>(
-        self,
-        versions: impl Iterator<Item = &'s Sibling> + Clone,
-    ) -> impl Iterator<Item = DotRange> {
-        let sync_state = self.sync_state;
-        let candidates = versions.clone().filter(|version| {
-            self.stores_write_times && sync_state.precedes_outage(version.expiry.written_ms())
-        });
-        let baseline = candidates
-            .reduce(|older, newer| {
-                let is_known = sync_state.is_replicated(newer.expiry.written_ms());
-                if is_known { newer } else { older }
-            })
-            .map(|version| version.range);
-        versions
-            .map(|version| version.range)
-            .filter(move |range| Some(*range) != baseline)
-    }
-
     /// Returns the vnode's record merged with the result of the pre-read.
     pub(crate) fn merged(self) -> Cow<'a, Record> {
         let mut all = Cow::Borrowed(self.own);
@@ -181,6 +157,9 @@ pub struct Limits {
     /// Maximum size of a key's per-actor counter totals, their resets, and the ids of the
     /// duplicated operations that they include, in bytes. Above it, increments are rejected.
     pub totals_bytes_max: usize,
+    /// The size of a key's totals, in bytes, up to which an outage adds earlier versions of them.
+    /// Above it, each total keeps only the version from before the outage.
+    pub history_bytes_max: usize,
     /// Maximum size of a key's other unexpired ids, in bytes. Above it, new ids are rejected. See
     /// also [`OpId::budget`].
     pub id_bytes_max: usize,
@@ -225,6 +204,7 @@ impl Default for Limits {
             items_max: 10_000,
             bytes_max: 1 << 20,
             totals_bytes_max: TOTALS_BYTES_MAX,
+            history_bytes_max: 128 << 10,
             id_bytes_max: 4 << 20,
             chunk_ids_max: 64,
             value_bytes_max: 1 << 20,
@@ -384,8 +364,7 @@ pub enum WriteError {
     /// Released clients parse the message up to "s old" to correct their clocks (decision 68).
     #[error(
         "op_id expired: client timestamp is {age_s} s old (retry window {} s), so the client's \
-         clock is behind or the retry is too late; read the value to check whether an earlier \
-         attempt was applied",
+         clock is behind or the retry is too late; an earlier attempt may still take effect",
         RETRY_MS / 1000
     )]
     TooOld {

@@ -8,7 +8,7 @@ use crate::base::field::Kind;
 use crate::base::write::{Change, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
 use crate::datatypes::expiry;
-use crate::datatypes::late::detach_late_items;
+use crate::datatypes::late::{detach_late_items, may_need_snapshots, snapshot_totals};
 
 /// Computes the delta of operations on a counter, set or map.
 pub(super) fn apply(
@@ -21,7 +21,7 @@ pub(super) fn apply(
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
     let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.ever_had_ttl());
     let change = if has_expiry {
-        without_late_items(inputs, next_dot, |inputs, next_dot| {
+        write_with_ttl(operations.expiry, inputs, next_dot, |inputs, next_dot| {
             expiry::change_with_ttl(kind, operations, context, inputs, next_dot)
         })
     } else {
@@ -47,33 +47,50 @@ pub(super) fn apply_expiry(
     inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
-    let change = without_late_items(inputs, next_dot, |inputs, next_dot| {
+    let change = write_with_ttl(Some(new), inputs, next_dot, |inputs, next_dot| {
         expiry::expire(kind, new, inputs, next_dot)
     });
     change.map(Change::from)
 }
 
-/// Runs `write` on records whose [late items](super::late) are detached. Returns the delta of both
-/// steps.
-fn without_late_items(
+/// Runs `write`, which may set `expiry`, on a value with a TTL. The delta includes the snapshots
+/// that a new deadline needs.
+fn write_with_ttl(
+    expiry: Option<ExpiryUpdate>,
     inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
     write: impl FnOnce(WriteContext<'_>, NextDot<'_>) -> Result<Record, WriteError>,
 ) -> Result<Record, WriteError> {
-    let detached = detach_late_items(&inputs.merged(), inputs.now_ms, next_dot);
+    let before = inputs.merged();
+    let detached = detach_late_items(&before, inputs.now_ms, next_dot);
+    let mut change = write_detached(&detached, inputs, next_dot, write)?;
+    if may_need_snapshots(&before, expiry, inputs) {
+        change.merge(&snapshot_totals(&before, &change, inputs, next_dot));
+    }
+    Ok(change)
+}
+
+/// Runs `write` on records whose [late items](super::late) are `detached` by this delta. Returns
+/// the delta of both steps.
+fn write_detached(
+    detached: &Record,
+    inputs: WriteContext<'_>,
+    next_dot: NextDot<'_>,
+    write: impl FnOnce(WriteContext<'_>, NextDot<'_>) -> Result<Record, WriteError>,
+) -> Result<Record, WriteError> {
     if detached.is_empty() {
         return write(inputs, next_dot);
     }
     let mut own = inputs.own.clone();
-    own.merge(&detached);
+    own.merge(detached);
     let mut read = inputs.read.clone();
-    read.merge(&detached);
+    read.merge(detached);
     let inputs = WriteContext {
         own: &own,
         read: &read,
         ..inputs
     };
     let mut change = write(inputs, next_dot)?;
-    change.merge(&detached);
+    change.merge(detached);
     Ok(change)
 }

@@ -469,7 +469,9 @@ impl<'o> ChangePlan<'o> {
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
-                ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
+                ItemPayload::Idempotency(_)
+                | ItemPayload::Deferred(_)
+                | ItemPayload::Snapshot(..) => continue,
                 ItemPayload::Total(total) => {
                     let (began, sum) = total.id_and_version(dot)?;
                     unmatched.sums.remove(began);
@@ -535,7 +537,7 @@ impl<'o> ChangePlan<'o> {
                     deferred_context.sums.insert_if_newer(began, sum);
                 }
                 until_ms = until_ms.max(deferred.until_ms);
-                earliest_ms = earliest_ms.min(deferred.context.latest.ms);
+                earliest_ms = earliest_ms.min(deferred.earliest_written_ms());
             }
         }
         deferred_context.latest.ms = earliest_ms;

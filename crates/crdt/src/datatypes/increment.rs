@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotRange, Record, Sibling};
 
+use crate::base::baselines::History;
 use crate::base::op_id::{REMEMBERED_MS, RETRY_MS};
 use crate::base::operation::Bound;
 use crate::base::totals::{ActorTotal, metadata_bytes};
@@ -13,6 +14,7 @@ use crate::base::write::{NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::chunk::IdempotencyRecord;
 use crate::datatypes::counter::{Counter, RetentionReason};
 use crate::datatypes::item::{ItemPath, ItemPayload};
+use crate::datatypes::limits::totals_bytes;
 use crate::datatypes::view::View;
 
 /// During an outage, a counter keeps all expired ids up to this size, in bytes. Beyond it, the
@@ -69,6 +71,7 @@ pub(super) fn build_increment_delta(
     let absent = Counter::default();
     let mut delta = DeltaBuilder {
         inputs,
+        history: History::new(inputs, || totals_bytes(view)),
         ids_fit,
         live: Vec::new(),
         removed: Vec::new(),
@@ -106,6 +109,7 @@ pub(super) fn build_increment_delta(
 
 struct DeltaBuilder<'a> {
     inputs: WriteContext<'a>,
+    history: History<'a>,
     ids_fit: bool,
     live: Vec<Sibling>,
     /// The dots that the delta removes. A dot that is also in `live` is removed too.
@@ -145,7 +149,8 @@ impl DeltaBuilder<'_> {
         let versions = versions
             .filter(|(_, total)| total.began == latest.began)
             .map(|(item, _)| *item);
-        self.removed.extend(self.inputs.replaced_versions(versions));
+        self.removed
+            .extend(self.history.replaced_versions(versions.collect()));
         latest
     }
 

@@ -15,6 +15,7 @@ use crate::base::write::{Action, Change, Limits, NextDot, OperationBatch, Write,
 use crate::datatypes::apply::apply;
 use crate::datatypes::change::updated_prefixes;
 use crate::datatypes::item::{ItemPayload, parse};
+use crate::datatypes::late::may_need_snapshots;
 use crate::datatypes::limits::{DuplicateBytes, Entry, VisibleSize};
 use crate::datatypes::view::View;
 use crate::datatypes::visible::items;
@@ -23,8 +24,9 @@ use crate::datatypes::visible::items;
 enum Class {
     /// Expiry times and deferred removals. A retention budget bounds their number.
     Metadata,
-    /// The idempotency records of the value with this [incarnation id](Sibling::value_name).
-    Idempotency(ExpiryTime),
+    /// The idempotency records and snapshots of the value with this [incarnation
+    /// id](Sibling::value_name).
+    Bookkeeping(ExpiryTime),
     /// All other items of the value with this incarnation id.
     Data {
         name: ExpiryTime,
@@ -45,7 +47,9 @@ impl ItemClass for Class {
         } else {
             match parse(&sibling.payload).ok()?.content {
                 ItemPayload::Deferred(_) => Class::Metadata,
-                ItemPayload::Idempotency(_) => Class::Idempotency(sibling.value_name()),
+                ItemPayload::Idempotency(_) | ItemPayload::Snapshot(..) => {
+                    Class::Bookkeeping(sibling.value_name())
+                }
                 ItemPayload::Text(assigned_at, _) => {
                     timestamp = assigned_at;
                     data
@@ -107,6 +111,9 @@ impl CollectionIndex for DataTypeIndex {
         }
         let own = &self.project(record, &updated_prefixes(self.kind, operations)?);
         if !self.can_evaluate_expiry(own, operations, inputs.now_ms) {
+            return None;
+        }
+        if self.usage.totals_bytes > 0 && may_need_snapshots(own, operations.expiry, inputs) {
             return None;
         }
         let limits = self.limits_for(own, inputs.limits)?;
@@ -210,7 +217,7 @@ impl DataTypeIndex {
         for (class, mut members) in self.items.classes() {
             match class {
                 Class::Metadata => dots.extend(members),
-                Class::Idempotency(_) | Class::Data { .. } => dots.extend(members.next()),
+                Class::Bookkeeping(_) | Class::Data { .. } => dots.extend(members.next()),
             }
         }
         projection(record, &dots)
@@ -226,7 +233,7 @@ impl DataTypeIndex {
             bytes_max: size.bytes + limits.bytes_max.saturating_sub(used.bytes),
             // The ids are known to fit. In the subset, some of them may not look like duplicates.
             id_bytes_max: usize::MAX,
-            ..limits
+            ..limits.with_history_of(self.usage.totals_bytes)
         })
     }
 
@@ -264,7 +271,7 @@ impl DataTypeIndex {
             .collect();
         self.items.classes().all(|(class, _)| match class {
             Class::Metadata => true,
-            Class::Idempotency(name) => !gets_first_ttl(name),
+            Class::Bookkeeping(name) => !gets_first_ttl(name),
             Class::Data { name, .. } => !gets_first_ttl(name) && visible.contains(&name),
         })
     }

@@ -7,7 +7,7 @@
 //! set element, therefore share a prefix that no other item has.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, DotRange, Expiry, Reader, Sibling, put_varint};
+use quorate_causal::{DecodeError, Dot, DotRange, Expiry, Reader, Sibling, put_varint};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
@@ -16,7 +16,7 @@ use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::sync::SyncState;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
-use crate::base::wire::{as_text, put_text, read_text};
+use crate::base::wire::{as_text, put_dot, put_text, read_dot, read_text};
 use crate::datatypes::chunk::{IdChunk, IdempotencyRecord};
 
 /// The format byte that begins each payload.
@@ -31,6 +31,7 @@ const TOTAL: u8 = 19;
 const ID_CHUNK: u8 = 20;
 const DEFERRED: u8 = 21;
 // Item type 22 is reserved for `lww` values, whose payloads have the same format byte.
+const SNAPSHOT: u8 = 23;
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
@@ -47,6 +48,9 @@ pub(crate) enum ItemPayload<'a> {
     Idempotency(IdChunk<'a>),
     /// A removal of items that may still arrive.
     Deferred(Box<DeferredRemoval>),
+    /// A [snapshot](crate::base::baselines) of the total that another actor stored under this dot.
+    /// It expires like the original, and has the top-level path.
+    Snapshot(Dot, ActorTotal),
 }
 
 /// A removal that also applies to observed items which reach a replica only later.
@@ -115,6 +119,10 @@ impl ItemPath {
             ItemPayload::Total(total) => self.encode_item(TOTAL, |out| total.put(out)),
             ItemPayload::Idempotency(_) => unreachable!("chunks are encoded from their records"),
             ItemPayload::Deferred(deferred) => self.encode_item(DEFERRED, |out| deferred.put(out)),
+            ItemPayload::Snapshot(dot, total) => self.encode_item(SNAPSHOT, |out| {
+                put_dot(out, *dot);
+                total.put(out);
+            }),
         }
     }
 
@@ -163,6 +171,7 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         TOTAL => ItemPayload::Total(ActorTotal::read(&mut reader)?),
         ID_CHUNK => ItemPayload::Idempotency(IdChunk::read(&mut reader)?),
         DEFERRED => ItemPayload::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
+        SNAPSHOT => ItemPayload::Snapshot(read_dot(&mut reader)?, ActorTotal::read(&mut reader)?),
         _ => return Err(DecodeError::NotCanonical("unknown item type")),
     };
     if reader.is_empty() {
@@ -184,6 +193,17 @@ pub(crate) fn id_chunk(payload: &[u8]) -> Option<IdChunk<'_>> {
 pub(crate) fn total(payload: &[u8]) -> Option<ActorTotal> {
     match split(payload) {
         Ok((_, TOTAL, mut reader)) => ActorTotal::read(&mut reader).ok(),
+        _ => None,
+    }
+}
+
+/// Decodes a payload if it is a snapshot. Returns the dot of the original, and its total.
+pub(crate) fn snapshot(payload: &[u8]) -> Option<(Dot, ActorTotal)> {
+    match split(payload) {
+        Ok((_, SNAPSHOT, mut reader)) => {
+            let dot = read_dot(&mut reader).ok()?;
+            Some((dot, ActorTotal::read(&mut reader).ok()?))
+        }
         _ => None,
     }
 }
@@ -246,7 +266,12 @@ impl DeferredRemoval {
         let removed_ms = self.until_ms.saturating_sub(DEFERRED_RETENTION_MS);
         self.until_ms > 0
             && !self.context.sums.is_empty()
-            && !sync_state.is_removal_stable(removed_ms, self.context.latest.ms, now_ms)
+            && !sync_state.is_removal_stable(removed_ms, self.earliest_written_ms(), now_ms)
+    }
+
+    /// Returns the earliest write time of the removed totals, or 0 if it is unknown.
+    pub(crate) fn earliest_written_ms(&self) -> u64 {
+        self.context.latest.ms
     }
 
     /// Returns the item that stores this removal. It never expires.

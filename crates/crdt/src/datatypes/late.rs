@@ -1,9 +1,9 @@
 //! Late items: additions that a replica made after a value had expired, because it did not know the
 //! expiry time. They start a new value.
 //!
-//! A late version of a counter total still includes the expired increments. Its writer has kept an
-//! earlier version, the *baseline*, which expires with the old value. Reads subtract the baseline,
-//! and the next write replaces it with a deferred removal.
+//! A late version of a counter total still includes the expired increments. Its
+//! [baselines](crate::base::baselines) expire with the old value. Reads subtract the latest of
+//! them, and the next write replaces them with a deferred removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +11,18 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, ExpiryTime, Record, Sibling};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::has_expired;
-use crate::base::retention::DEFERRED_RETENTION_MS;
+use crate::base::expiry::{ExpiryUpdate, has_expired};
+use crate::base::retention::{DEFERRED_RETENTION_MS, RetentionBudget};
 use crate::base::totals::{ActorTotal, TotalVersions};
-use crate::base::write::NextDot;
-use crate::datatypes::item::{self, DeferredRemoval, ItemPath};
+use crate::base::write::{NextDot, WriteContext};
+use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
+use crate::datatypes::visible::items;
 
-/// A version of a counter total, of which the record also has a later one.
+/// An earlier version of a counter total, or the snapshot of a version.
 pub(super) struct Baseline<'a> {
     pub(super) sibling: &'a Sibling,
+    /// The dot under which the actor stored this version.
+    dot: Dot,
     total: ActorTotal,
     /// The deadline of this version, in milliseconds since the Unix epoch.
     end_ms: Option<u64>,
@@ -40,7 +43,7 @@ impl Baseline<'_> {
     }
 }
 
-/// Returns all versions of counter totals that are not the latest.
+/// Returns all versions of counter totals that are not the latest, and all snapshots.
 pub(super) fn baselines(record: &Record) -> Vec<Baseline<'_>> {
     let totals: Vec<_> = record
         .live_with_deadlines()
@@ -53,6 +56,7 @@ pub(super) fn baselines(record: &Record) -> Vec<Baseline<'_>> {
         if let Some(&latest_end_ms) = latest.get(&began) {
             baselines.push(Baseline {
                 sibling,
+                dot: sibling.range.dot,
                 total,
                 end_ms,
                 latest_end_ms,
@@ -61,7 +65,70 @@ pub(super) fn baselines(record: &Record) -> Vec<Baseline<'_>> {
             latest.insert(began, end_ms);
         }
     }
+    for (sibling, end_ms) in record.live_with_deadlines() {
+        if let Some((dot, total)) = item::snapshot(&sibling.payload) {
+            baselines.push(Baseline {
+                sibling,
+                dot,
+                total,
+                end_ms,
+                latest_end_ms: *latest.get(&total.first_dot(dot)).unwrap_or(&end_ms),
+            });
+        }
+    }
     baselines
+}
+
+/// Whether `expiry` ends any item of the record at short notice.
+pub(super) fn may_need_snapshots(
+    record: &Record,
+    expiry: Option<ExpiryUpdate>,
+    inputs: WriteContext<'_>,
+) -> bool {
+    expiry.is_some_and(|new| {
+        record.live_with_deadlines().any(|(sibling, end_ms)| {
+            inputs.is_short_notice(end_ms, new.at_ms)
+                && !new.is_noop_for(end_ms)
+                && item::is_client_visible(&sibling.payload)
+        })
+    })
+}
+
+/// Returns the delta that replaces the snapshots of `before`, for a `change` that sets a deadline
+/// at short notice.
+pub(super) fn snapshot_totals(
+    before: &Record,
+    change: &Record,
+    inputs: WriteContext<'_>,
+    next_dot: NextDot<'_>,
+) -> Record {
+    let mut after = before.clone();
+    after.merge(change);
+    let mut budget = RetentionBudget::SNAPSHOTS;
+    let mut live = Vec::new();
+    let mut copied = BTreeSet::new();
+    for (sibling, end_ms) in items(&after).into_iter().rev() {
+        let dot = sibling.range.dot;
+        if let Some(total) = item::total(&sibling.payload)
+            && Some(dot.actor) != inputs.actor
+            && before.find(dot).is_some()
+            && !has_expired(end_ms, inputs.now_ms)
+            && copied.insert(total.first_dot(dot))
+            && budget.take(0)
+        {
+            live.push(Sibling {
+                range: next_dot(),
+                payload: ItemPath::root().payload(&ItemPayload::Snapshot(dot, total)),
+                expiry: sibling.expiry,
+            });
+        }
+    }
+    let replaced = after
+        .live_with_deadlines()
+        .filter(|(_, end_ms)| !has_expired(*end_ms, inputs.now_ms))
+        .filter(|(sibling, _)| item::snapshot(&sibling.payload).is_some())
+        .map(|(sibling, _)| sibling.range);
+    Record::from_parts(live, replaced.collect())
 }
 
 /// Returns the removal that subtracts the baselines at `now_ms`, and the dots of these baselines.
@@ -74,7 +141,7 @@ pub(super) fn subtraction(
     applied.retain(|baseline| baseline.applies(now_ms));
     let sums: TotalVersions = applied
         .iter()
-        .filter_map(|Baseline { sibling, total, .. }| total.id_and_version(sibling.range.dot).ok())
+        .filter_map(|Baseline { dot, total, .. }| total.id_and_version(*dot).ok())
         .collect();
     if sums.is_empty() {
         return None;

@@ -25,6 +25,7 @@ const SPARSE_CHUNK_DIVISOR: usize = 4;
 pub(super) fn charge(limits: &mut Limits, item: &Sibling) {
     let (budget, bytes) = match parse(&item.payload).map(|item| item.content) {
         Ok(ItemPayload::Total(_)) => (&mut limits.totals_bytes_max, metadata_bytes(item)),
+        Ok(ItemPayload::Snapshot(..)) => return,
         Ok(ItemPayload::Idempotency(_)) => (&mut limits.id_bytes_max, metadata_bytes(item)),
         _ => {
             limits.items_max = limits.items_max.saturating_sub(1);
@@ -55,7 +56,9 @@ impl<'a> Entry<'a> {
             ItemPayload::Flag => Some(Entry::field(item.place, 0)),
             ItemPayload::Text(_, text) => Some(Entry::field(item.place, text.len())),
             ItemPayload::Total(_) => Some(Entry::counter(item.place)),
-            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => None,
+            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) | ItemPayload::Snapshot(..) => {
+                None
+            }
         }
     }
 
@@ -159,17 +162,7 @@ pub(super) fn check_visible_size(
 /// Rejects increments once the counter totals, the deferred removals and the ids of duplicates
 /// exceed their size budget.
 pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteError> {
-    let mut size: usize = view
-        .items
-        .iter()
-        .filter(|(_, item)| {
-            matches!(
-                item.content,
-                ItemPayload::Total(_) | ItemPayload::Deferred(_)
-            )
-        })
-        .map(|(item, _)| metadata_bytes(item))
-        .sum();
+    let mut size = totals_bytes(view);
     // Finding the duplicates takes a pass over all ids, so skip it if all ids would fit.
     if size + chunk_bytes(view) > limit {
         size += DuplicateBytes::measure(view.counters.values())?.charged;
@@ -178,6 +171,20 @@ pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteErr
         return Err(WriteError::TooManyTotals { size, limit });
     }
     Ok(())
+}
+
+/// Returns the size of all counter totals and deferred removals.
+pub(super) fn totals_bytes(view: &View<'_>) -> usize {
+    view.items
+        .iter()
+        .filter(|(_, item)| {
+            matches!(
+                item.content,
+                ItemPayload::Total(_) | ItemPayload::Deferred(_)
+            )
+        })
+        .map(|(item, _)| metadata_bytes(item))
+        .sum()
 }
 
 /// Returns the size of all id chunks.

@@ -42,6 +42,7 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
                 let (began, sum) = total.id_and_version(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
+            ItemPayload::Snapshot(..) => false,
             ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) if !agreed => false,
             ItemPayload::Idempotency(chunk) => {
                 let retained = &retained[item.place];

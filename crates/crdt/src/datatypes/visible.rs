@@ -102,7 +102,9 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
     for (sibling, item) in &view.items {
         match &item.content {
             // These items are not visible to the client.
-            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
+            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) | ItemPayload::Snapshot(..) => {
+                continue;
+            }
             ItemPayload::Total(total) => {
                 let (began, sum) = total.id_and_version(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {

@@ -13,6 +13,8 @@ use crate::base::totals::{TotalVersion, TotalVersions};
 pub(super) struct Cell<'a> {
     pub(super) assigned: Option<Assignment<'a>>,
     totals: TotalVersions<StoredTotal<'a>>,
+    /// The other versions that still count, oldest first, each with the first dot of its total.
+    history: Vec<(Dot, &'a Sibling)>,
 }
 
 #[derive(Clone, Copy)]
@@ -31,8 +33,6 @@ pub(super) struct StoredTotal<'a> {
     pub(super) added: IncrementTotal<'a>,
     /// Whether `added` lacks the increments of an earlier version, which has ended.
     pub(super) is_reduced: bool,
-    /// The oldest other version that still counts, if the record has one.
-    pub(super) baseline: Option<&'a Sibling>,
 }
 
 impl<'a> StoredTotal<'a> {
@@ -42,7 +42,6 @@ impl<'a> StoredTotal<'a> {
             epoch,
             added,
             is_reduced: false,
-            baseline: None,
         }
     }
 
@@ -100,12 +99,13 @@ impl<'a> Cell<'a> {
     }
 
     /// Records a version of an actor's increment total. Versions must be added in dot order.
-    pub(super) fn add(&mut self, mut sum: StoredTotal<'a>) {
+    pub(super) fn add(&mut self, sum: StoredTotal<'a>) {
         let dot = sum.sibling.range.dot;
         let through = dot.counter;
         let began = sum.added.first_dot(dot);
-        let earlier = self.totals.get(began).map(|version| version.sum);
-        sum.baseline = earlier.map(|earlier| earlier.baseline.unwrap_or(earlier.sibling));
+        if let Some(earlier) = self.totals.get(began) {
+            self.history.push((began, earlier.sum.sibling));
+        }
         self.totals
             .insert_if_newer(began, TotalVersion { through, sum });
     }
@@ -113,6 +113,13 @@ impl<'a> Cell<'a> {
     /// Returns the per-actor increment totals, in actor order.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
         self.totals.iter().map(|(_, latest)| latest.sum)
+    }
+
+    /// Returns all versions of a total, oldest first, given the `latest` one.
+    pub(super) fn versions(&self, latest: &StoredTotal<'a>) -> Vec<&'a Sibling> {
+        let began = latest.added.first_dot(latest.sibling.range.dot);
+        let earlier = self.history.iter().filter(|(total, _)| *total == began);
+        earlier.map(|(_, it)| *it).chain([latest.sibling]).collect()
     }
 
     /// Whether the assignment with this dot is the latest one.

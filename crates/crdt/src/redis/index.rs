@@ -12,6 +12,7 @@ use quorate_redis::{Budget, KeyCommand, RedisValue, Reply, ValueBuffer};
 
 use super::execute::{delta, limits, redis_commands, run_commands};
 use super::item::{Item, RedisItemPayload, counts_toward_totals, totals_bytes};
+use super::snapshots::needs_snapshots;
 use super::state::State;
 use super::version;
 use super::writer::replaces_numbers;
@@ -32,6 +33,8 @@ enum Class {
     Metadata,
     /// Resets. There may be many, so a projection normally has only those of its names.
     Reset,
+    /// The snapshots in one epoch.
+    Snapshot(u64),
     Data {
         epoch: u64,
         low_water_mark: u64,
@@ -63,6 +66,7 @@ impl ItemClass for Class {
         };
         let class = match (item.content, item.content.type_name()) {
             (RedisItemPayload::Reset(_), _) => Class::Reset,
+            (RedisItemPayload::Snapshot(..), _) => Class::Snapshot(item.epoch),
             (_, None) => Class::Metadata,
             (_, Some(type_name)) => Class::Data {
                 epoch: item.epoch,
@@ -169,6 +173,13 @@ impl CollectionIndex for RedisIndex {
         }
         let state = State::decode(&projected, inputs.now_ms).ok()?;
         self.sole_type(&state)?;
+        if self.totals_bytes > 0 && needs_snapshots(&state, &buffer, inputs) {
+            return None;
+        }
+        let inputs = WriteContext {
+            limits: inputs.limits.with_history_of(self.totals_bytes),
+            ..inputs
+        };
         let change = result.ok().map(|change| Change {
             record: delta(record, &state, &buffer, &commands, inputs, next_dot),
             ..change

@@ -13,7 +13,7 @@ use quorate_redis::{Decimal, Score};
 use super::epoch::began_ms;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::metadata_bytes;
-use crate::base::wire::{put_i64, put_i128, read_i64, read_i128};
+use crate::base::wire::{put_dot, put_i64, put_i128, read_dot, read_i64, read_i128};
 
 /// The format byte that begins each Redis payload. The items of counters, sets and maps have format
 /// 1.
@@ -34,6 +34,7 @@ const NO_MEMBER: u8 = 9;
 const TOTAL_OF_SCORE: u8 = 10;
 const LIST_ELEMENT: u8 = 11;
 const RESET: u8 = 12;
+const SNAPSHOT: u8 = 13;
 
 /// An item, with the epoch to which it belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,14 +69,25 @@ pub(super) enum RedisItemPayload<'a> {
     Total(IncrementTotal<'a>),
     /// The removal of another actor's total.
     Reset(Reset<'a>),
+    /// A [snapshot](crate::base::baselines) of the total that another actor stored under this dot.
+    /// It has the epoch and the times of the original, and so ends with it.
+    Snapshot(Dot, IncrementTotal<'a>),
 }
 
 impl<'a> RedisItemPayload<'a> {
+    /// Returns the content of a snapshot's original, or else this content.
+    pub(super) fn original(self) -> Self {
+        match self {
+            RedisItemPayload::Snapshot(_, total) => RedisItemPayload::Total(total),
+            content => content,
+        }
+    }
+
     /// The field or member to which an item belongs.
     pub(super) fn field(&self) -> Option<FieldName<'a>> {
         match self {
             RedisItemPayload::Field(_, name, _) => Some(*name),
-            RedisItemPayload::Total(added) => added.field,
+            RedisItemPayload::Total(added) | RedisItemPayload::Snapshot(_, added) => added.field,
             RedisItemPayload::Reset(reset) => reset.total.field,
             _ => None,
         }
@@ -103,7 +115,8 @@ impl<'a> RedisItemPayload<'a> {
                 RedisItemPayload::DeleteMarker
                 | RedisItemPayload::NoData
                 | RedisItemPayload::Field(_, _, None)
-                | RedisItemPayload::Reset(_),
+                | RedisItemPayload::Reset(_)
+                | RedisItemPayload::Snapshot(..),
                 _,
             ) => None,
             (RedisItemPayload::Element(_), _) => Some("set"),
@@ -274,11 +287,15 @@ pub fn has_no_data(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, NO_DATA, ..])
 }
 
-/// Whether a payload is a delete marker, or marks a removed field, member or total.
+/// Whether a payload is a delete marker, a snapshot, or marks a removed field, member or total.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(
         payload,
-        [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER | RESET, ..]
+        [
+            FORMAT,
+            DELETE_MARKER | NO_FIELD | NO_MEMBER | RESET | SNAPSHOT,
+            ..
+        ]
     )
 }
 
@@ -327,6 +344,7 @@ impl<'a> Item<'a> {
             RedisItemPayload::ListElement(..) => LIST_ELEMENT,
             RedisItemPayload::Total(added) => added.amount.item_type(),
             RedisItemPayload::Reset(_) => RESET,
+            RedisItemPayload::Snapshot(..) => SNAPSHOT,
         });
         // Most low-water marks are 0 or the epoch itself, and take one byte.
         put_varint(
@@ -357,13 +375,17 @@ impl<'a> Item<'a> {
             }
             RedisItemPayload::Total(added) => self.put_total(&mut out, added),
             RedisItemPayload::Reset(reset) => {
-                out.put_u128(reset.dot.actor.0);
-                put_varint(&mut out, reset.dot.counter);
+                put_dot(&mut out, reset.dot);
                 put_varint(&mut out, reset.written_ms);
                 put_varint(&mut out, reset.removed_ms);
                 out.put_u8(reset.is_by_command.into());
                 out.put_u8(reset.total.amount.item_type());
                 self.put_total(&mut out, reset.total);
+            }
+            RedisItemPayload::Snapshot(dot, total) => {
+                put_dot(&mut out, dot);
+                out.put_u8(total.amount.item_type());
+                self.put_total(&mut out, total);
             }
         }
         out.freeze()
@@ -426,15 +448,16 @@ impl<'a> Item<'a> {
                 RedisItemPayload::ListElement(read_i64(&mut reader)?, read_rest(&mut reader)?)
             }
             RESET => RedisItemPayload::Reset(Reset {
-                dot: Dot {
-                    actor: reader.actor()?,
-                    counter: reader.varint()?,
-                },
+                dot: read_dot(&mut reader)?,
                 written_ms: reader.varint()?,
                 removed_ms: reader.varint()?,
                 is_by_command: reader.byte()? > 0,
                 total: read_total(epoch, reader.byte()?, &mut reader)?,
             }),
+            SNAPSHOT => RedisItemPayload::Snapshot(
+                read_dot(&mut reader)?,
+                read_total(epoch, reader.byte()?, &mut reader)?,
+            ),
             _ => RedisItemPayload::Total(read_total(epoch, item_type, &mut reader)?),
         };
         if reader.is_empty() {

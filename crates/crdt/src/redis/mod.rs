@@ -37,6 +37,7 @@ mod key_name;
 mod no_data;
 mod prune;
 mod resets;
+mod snapshots;
 mod state;
 #[cfg(test)]
 mod tests;

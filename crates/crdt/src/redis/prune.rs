@@ -91,20 +91,26 @@ pub(super) fn hides_others(state: &State<'_>) -> bool {
 /// `now_ms`, now or once these versions expire. `state` must ignore expiry.
 pub(super) fn baseline_dots(state: &State<'_>, now_ms: u64) -> DotSet {
     let mut latest: BTreeMap<Dot, &StoredItem<'_>> = BTreeMap::new();
+    for stored in &state.items {
+        if let RedisItemPayload::Total(total) = stored.item.content {
+            latest.insert(total.first_dot(stored.sibling.range.dot), stored);
+        }
+    }
     let mut needed = DotSet::new();
-    for stored in state.items.iter().rev() {
-        let dot = stored.sibling.range.dot;
-        let RedisItemPayload::Total(total) = stored.item.content else {
+    for stored in &state.items {
+        let Some((dot, total)) = stored.total_version() else {
             continue;
         };
-        let last = *latest.entry(total.first_dot(dot)).or_insert(stored);
+        let Some(last) = latest.get(&total.first_dot(dot)) else {
+            continue;
+        };
         let is_replaced = state
             .cell(total.field)
             .is_some_and(|cell| !cell.is_followed_by(stored.sibling, &total));
         let ends_earlier = stored.expiry_order() < last.expiry_order();
         let is_subtracted = stored.is_hidden || is_replaced || ends_earlier;
         if is_subtracted && last.is_visible && !has_expired(last.end_ms, now_ms) {
-            needed.insert(dot);
+            needed.insert(stored.sibling.range.dot);
         }
     }
     needed

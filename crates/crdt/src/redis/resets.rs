@@ -24,14 +24,16 @@ pub(super) fn new_resets<'a>(
     let mut resets: BTreeMap<Dot, Reset<'a>> = BTreeMap::new();
     let mut kept = None;
     for stored in &state.items {
-        let dot = stored.sibling.range.dot;
-        let RedisItemPayload::Total(total) = stored.item.content else {
+        let Some((dot, total)) = stored.total_version() else {
             continue;
         };
-        if !removed.contains(dot) {
+        let began = total.first_dot(dot);
+        if !removed.contains(stored.sibling.range.dot)
+            || (stored.is_snapshot() && stored.is_current())
+            || resets.get(&began).is_some_and(|later| later.dot > dot)
+        {
             continue;
         }
-        let began = total.first_dot(dot);
         let written_ms = stored.written_ms();
         // An actor that is in contact knows the deadline, and does not continue an expired total.
         let may_continue = Some(dot.actor) != inputs.actor

@@ -127,16 +127,15 @@ impl<'a> State<'a> {
         }
         let mut counted = Vec::new();
         for stored in &self.items {
-            let RedisItemPayload::Total(added) = stored.item.content else {
+            let Some((dot, added)) = stored.total_version() else {
                 continue;
             };
             let cell = self.cells.get(&added.field);
-            if stored.is_current()
-                && cell.is_none_or(|cell| cell.is_followed_by(stored.sibling, &added))
-            {
+            let is_replaced = cell.is_some_and(|cell| !cell.is_followed_by(stored.sibling, &added));
+            if is_replaced || !stored.is_current() {
+                end(dot, &added);
+            } else if !stored.is_snapshot() {
                 counted.push(StoredTotal::new(stored.sibling, stored.item.epoch, added));
-            } else {
-                end(stored.sibling.range.dot, &added);
             }
         }
         for total in counted {

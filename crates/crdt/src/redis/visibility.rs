@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_causal::{Dot, Sibling};
 
 use super::epoch::began_ms;
-use super::item::{Item, RedisItemPayload, Reset};
+use super::item::{IncrementTotal, Item, RedisItemPayload, Reset};
 use crate::base::expiry::has_expired;
 
 pub(super) struct StoredItem<'a> {
@@ -87,6 +87,19 @@ impl<'a> StoredItem<'a> {
         self.sibling.expiry.written_ms()
     }
 
+    /// Returns the version of a total that the item stores, with the dot that its actor gave it.
+    pub(super) fn total_version(&self) -> Option<(Dot, IncrementTotal<'a>)> {
+        match self.item.content {
+            RedisItemPayload::Total(total) => Some((self.sibling.range.dot, total)),
+            RedisItemPayload::Snapshot(dot, total) => Some((dot, total)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_snapshot(&self) -> bool {
+        matches!(self.item.content, RedisItemPayload::Snapshot(..))
+    }
+
     pub(super) fn is_stripped(&self) -> bool {
         self.item.content == RedisItemPayload::NoData
     }
@@ -115,7 +128,8 @@ pub(super) fn hide_replaced(items: &mut [StoredItem<'_>], low_water_mark: u64) {
         if let Some((type_name, end_ms)) = new_value
             && !has_expired(end_ms, written_ms)
         {
-            stored.is_hidden |= type_name.is_some() && stored.item.content.type_name() != type_name;
+            let content = stored.item.content.original();
+            stored.is_hidden |= type_name.is_some() && content.type_name() != type_name;
             stored.end_ms = end_ms;
             stored.end_source = EndSource::NewValue;
         }
@@ -145,8 +159,8 @@ pub(super) fn hide_reset(items: &mut [StoredItem<'_>], resets: &[(&Sibling, Rese
         *latest_ms = reset.removed_ms.max(*latest_ms);
     }
     for stored in items {
-        if let RedisItemPayload::Total(total) = stored.item.content
-            && let Some(removed_ms) = removed_ms.get(&total.first_dot(stored.sibling.range.dot))
+        if let Some((dot, total)) = stored.total_version()
+            && let Some(removed_ms) = removed_ms.get(&total.first_dot(dot))
         {
             stored.is_hidden |= stored.written_ms() <= *removed_ms;
         }

@@ -11,10 +11,12 @@ use super::cell::{Cell, fingerprint};
 use super::epoch::{self, began_ms};
 use super::item::{
     FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, decode_epoch, encode_score,
-    epoch_to_incarnation_id,
+    epoch_to_incarnation_id, totals_bytes,
 };
 use super::resets::{new_resets, reset_item, unused_resets};
+use super::snapshots::{needs_snapshots, replace_snapshots};
 use super::state::{State, start_timestamp};
+use crate::base::baselines::History;
 use crate::base::retention::RetentionBudget;
 use crate::base::shared_expiry::{
     SharedExpiry, evict_oldest_expiries, latest_written_ms, values_known_to_lost_replica,
@@ -33,6 +35,7 @@ pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,
     buffer: &'a ValueBuffer,
     inputs: WriteContext<'a>,
+    history: History<'a>,
     next_dot: NextDot<'n>,
     /// The epoch (incarnation of the key) to which the new items belong.
     epoch: u64,
@@ -80,6 +83,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             state,
             buffer,
             inputs,
+            history: History::new(inputs, || totals_bytes(inputs.own.live())),
             next_dot,
             epoch,
             low_water_mark,
@@ -118,6 +122,11 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.write_expiries();
         if self.inputs.stores_write_times {
             self.write_resets();
+        }
+        if needs_snapshots(self.state, self.buffer, self.inputs) {
+            let snapshots =
+                replace_snapshots(self.state, &mut self.removed, self.inputs, self.next_dot);
+            self.live.extend(snapshots);
         }
         Record::from_parts(self.live, self.removed)
     }
@@ -438,14 +447,13 @@ impl<'a, 'n> Writer<'a, 'n> {
                 && total.added.base >= base
                 && self.inputs.own.find(dot).is_some()
         });
-        if let Some(own) = own {
+        if let Some((cell, own)) = cell.zip(own) {
             added = IncrementTotal {
                 amount: own.added.amount.plus(by),
                 ..own.added
             };
-            let versions = own.baseline.into_iter().chain([own.sibling]);
             self.removed_unsorted
-                .extend(self.inputs.replaced_versions(versions));
+                .extend(self.history.replaced_versions(cell.versions(&own)));
         }
         let replaced = own.map(|own| own.sibling.range.dot);
         let is_retained = |dot: &Dot| Some(*dot) != replaced && !self.removed.contains(*dot);

@@ -138,6 +138,7 @@ fn a_cut_off_replica_evicts_the_newest_ids_and_only_at_the_budget() {
     let mut replica = Replica::new(0);
     replica.cut_off(START_MS);
     replica.limits.id_bytes_max = 8_000;
+    replica.limits.history_bytes_max = 0;
     for id in 0..1_000 {
         count(&mut replica, id..id + 1, START_MS + id * REMEMBERED_MS);
         assert!(replica.record.encode().len() < 8_200);

@@ -199,7 +199,7 @@ fn an_unused_baseline_is_pruned() {
         pair.write(1, minute, counting(1));
     }
     pair.meet();
-    assert_eq!(pair.replicas[0].record.live().len(), 2);
+    assert_eq!(pair.replicas[0].record.live().len(), 9);
     pair.prune(10);
     assert_eq!(pair.replicas[0].record.live().len(), 1);
     assert_eq!(pair.value(10), Some(Value::Counter(108)));
@@ -263,4 +263,99 @@ fn a_second_outage_gets_its_own_baseline() {
     pair.write(1, 31, counting(1));
     pair.meet();
     assert_eq!(pair.value(32), Some(Value::Counter(1)));
+}
+
+#[test]
+fn increments_that_the_deadline_had_not_seen_expire_with_it() {
+    let mut pair = Pair::new(Kind::Counter);
+    pair.write(1, 0, counting(100));
+    pair.meet();
+    pair.cut(1);
+    pair.write(0, 2, Action::Expire(until(30)));
+    for minute in 5..35 {
+        pair.write(1, minute, counting(1));
+    }
+    pair.meet();
+    assert_eq!(pair.value(40), Some(Value::Counter(5)));
+    pair.prune(999);
+    assert_eq!(pair.value(999), Some(Value::Counter(5)));
+}
+
+#[test]
+fn a_long_history_is_thinned_evenly() {
+    for deadline in [100, 1_234, 2_900] {
+        let mut pair = Pair::new(Kind::Counter);
+        pair.write(1, 0, counting(100));
+        pair.meet();
+        pair.cut(1);
+        pair.write(0, 2, Action::Expire(until(deadline)));
+        for minute in 2..3_000 {
+            pair.write(1, minute, counting(1));
+        }
+        assert_eq!(pair.replicas[1].record.live().len(), 33);
+        pair.meet();
+        let Some(Value::Counter(count)) = pair.value(3_000) else {
+            panic!("the late increments are lost");
+        };
+        let late = i128::from(3_000 - deadline);
+        assert!((late..=late + 3_000 / 15).contains(&count), "{count}");
+    }
+}
+
+#[test]
+fn a_key_with_large_totals_keeps_one_baseline() {
+    let mut pair = Pair::new(Kind::Counter);
+    pair.replicas[1].limits.history_bytes_max = 0;
+    pair.write(1, 0, counting(100));
+    pair.meet();
+    pair.cut(1);
+    pair.write(0, 2, Action::Expire(until(20)));
+    for minute in 20..30 {
+        pair.write(1, minute, counting(1));
+    }
+    assert_eq!(pair.replicas[1].record.live().len(), 2);
+    pair.meet();
+    assert_eq!(pair.value(30), Some(Value::Counter(10)));
+}
+
+#[test]
+fn a_total_expires_although_its_actor_has_not_noticed_the_outage() {
+    for first_end in [None, Some(until(100))] {
+        for expire in [
+            Action::Expire(until(3)),
+            change(Operation::Increment(7), Some(until(3))),
+        ] {
+            let mut pair = Pair::new(Kind::Counter);
+            pair.write(1, 0, change(Operation::Increment(100), first_end));
+            pair.meet();
+            pair.write(0, 2, expire);
+            pair.write(1, 4, counting(1));
+            pair.meet();
+            assert_eq!(pair.value(5), Some(Value::Counter(1)));
+            pair.prune(70);
+            assert_eq!(pair.value(70), Some(Value::Counter(1)));
+            pair.write(1, 71, counting(2));
+            pair.meet();
+            assert_eq!(pair.value(72), Some(Value::Counter(3)));
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_follows_an_extension_and_is_pruned() {
+    let mut pair = Pair::new(Kind::Counter);
+    pair.write(1, 0, counting(100));
+    pair.meet();
+    for _ in 0..10 {
+        pair.write(0, 2, Action::Expire(until(3)));
+        pair.write(0, 2, Action::Expire(until(50)));
+    }
+    assert_eq!(pair.replicas[0].record.live().len(), 3);
+    pair.meet();
+    pair.write(1, 4, counting(1));
+    pair.meet();
+    pair.prune(5);
+    assert_eq!(pair.replicas[0].record.live().len(), 2);
+    assert_eq!(pair.value(49), Some(Value::Counter(101)));
+    assert_eq!(pair.value(50), None);
 }

@@ -260,3 +260,58 @@ fn pruning_keeps_the_deadline_of_a_survivor_that_has_replaced_the_new_value() {
     heal(&mut regions);
     check(&mut regions, 4_000, "TTL", &Reply::Int(-1));
 }
+
+#[test]
+fn unseen_increments_end_with_a_later_delete_or_deadline() {
+    for (increment, end, read, expected) in [
+        ("INCRBY #", "DEL", "GET", "1"),
+        ("INCRBY #", "SET 7", "GET", "8"),
+        ("INCRBY #", "EXPIRE 1200", "GET", "1"),
+        ("HINCRBY n #", "HDEL n", "HGET n", "1"),
+        ("HINCRBY n #", "HSET n 7", "HGET n", "8"),
+    ] {
+        let mut regions = cut_after(&increment.replace('#', "100"));
+        regions[1].run(10_000, &increment.replace('#', "20"));
+        regions[1].run(15_000, &increment.replace('#', "30"));
+        regions[0].run(20_000, end);
+        regions[1].run(HOUR_MS, &increment.replace('#', "1"));
+        heal(&mut regions);
+        check(&mut regions, 50 * HOUR_MS, read, &bulk(expected));
+        regions[1].run(51 * HOUR_MS, &increment.replace('#', "-1"));
+        meet(&mut regions);
+        let rest = (expected.parse::<i64>().unwrap() - 1).to_string();
+        check(&mut regions, 52 * HOUR_MS, read, &bulk(&rest));
+    }
+}
+
+#[test]
+fn a_total_expires_although_its_actor_has_not_noticed_the_outage() {
+    for (increment, read) in [("INCRBY #", "GET"), ("HINCRBY n #", "HGET n")] {
+        let mut regions = cut_after(&increment.replace('#', "100"));
+        heal(&mut regions);
+        regions[0].run(2_000, "EXPIRE 1");
+        regions[1].run(4_000, &increment.replace('#', "1"));
+        heal(&mut regions);
+        check(&mut regions, 5_000, read, &bulk("1"));
+        check(&mut regions, 3 * HOUR_MS, read, &bulk("1"));
+        regions[1].run(4 * HOUR_MS, &increment.replace('#', "2"));
+        meet(&mut regions);
+        check(&mut regions, 9 * HOUR_MS, read, &bulk("3"));
+    }
+}
+
+#[test]
+fn a_snapshot_follows_an_extension_and_is_pruned() {
+    let mut regions = cut_after("INCRBY 100");
+    heal(&mut regions);
+    for _ in 0..10 {
+        regions[0].run(2_000, "EXPIRE 1");
+        regions[0].run(2_000, "EXPIRE 3600");
+    }
+    assert_eq!(regions[0].replica.record.live().len(), 3);
+    meet(&mut regions);
+    regions[1].run(4_000, "INCR");
+    meet(&mut regions);
+    check(&mut regions, 5_000, "GET", &bulk("101"));
+    assert_eq!(regions[0].replica.record.live().len(), 2);
+}

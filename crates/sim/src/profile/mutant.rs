@@ -206,6 +206,8 @@ pub enum Mutant {
     LoseResets,
     /// A replica that is out of contact keeps no earlier version of its total (against rule R16).
     LoseBaselines,
+    /// A deadline at short notice comes without snapshots of other totals (against rule R16).
+    LoseSnapshots,
     /// A grantor confirms every seal, even one that another run has resumed (against rule R1).
     GrantEverySeal,
     /// A grantor confirms no seal, so every restart adds totals (against rule R1).
@@ -368,7 +370,8 @@ impl Mutant {
             Mutant::LoseWriteTimes
             | Mutant::LoseMarks
             | Mutant::LoseResets
-            | Mutant::LoseBaselines => Profile::focused(TargetScenario::Survivors),
+            | Mutant::LoseBaselines
+            | Mutant::LoseSnapshots => Profile::focused(TargetScenario::Survivors),
             Mutant::GrantEverySeal | Mutant::GrantNoSeal => {
                 Profile::focused(TargetScenario::Successions)
             }

@@ -9,7 +9,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 use super::script::{ScriptKey, create_bucket, write_all};
-use crate::clients::YEARS_MS;
+use crate::clients::{SKEW_US, YEARS_MS};
 use crate::random::stream;
 use crate::topology::node_region;
 use crate::world::actors::Workload;
@@ -21,6 +21,8 @@ const CALLERS: u64 = 1 << CALLER_BITS;
 const STEP_MS: u64 = 8_000;
 /// A TTL that ends between two steps.
 const TTL_MS: u64 = STEP_MS / 2;
+/// A TTL that ends before a node notices a partition.
+const SHORT_TTL_MS: u64 = 200;
 /// More members than version 0.3 remembered removals for.
 const MEMBERS: usize = 120;
 
@@ -29,6 +31,10 @@ const MEMBERS: usize = 120;
 enum Step {
     /// In the adding region, before the partition.
     Shared,
+    /// In the other region, as the partition begins.
+    SuddenEnd,
+    /// In the adding region, which may not have noticed the partition yet.
+    Unnoticed,
     /// In the adding region, before the other one acts.
     Early,
     /// In the other region.
@@ -65,7 +71,7 @@ fn redis_case(name: &str, commands: &[(Step, &str)], expected: RedisValue) -> Ca
 }
 
 fn redis_cases() -> Vec<Case> {
-    use Step::{Early, End, Late, Reuse, Shared};
+    use Step::{Early, End, Late, Reuse, Shared, SuddenEnd, Unnoticed};
     let set = |element: &'static str| RedisValue::Set([Bytes::from(element)].into());
     let text = |text: &'static str| RedisValue::String(text.into());
     let members = || (0..MEMBERS).map(|number| format!("m{number}"));
@@ -89,7 +95,12 @@ fn redis_cases() -> Vec<Case> {
         ),
         redis_case(
             "deleted",
-            &[(Shared, "INCRBY 100"), (End, "DEL"), (Late, "INCR")],
+            &[
+                (Shared, "INCRBY 100"),
+                (Early, "INCRBY 50"),
+                (End, "DEL"),
+                (Late, "INCR"),
+            ],
             text("1"),
         ),
         redis_case(
@@ -113,7 +124,21 @@ fn redis_cases() -> Vec<Case> {
         ),
         redis_case(
             "expired",
-            &[(Shared, "INCRBY 100"), (End, &expire), (Late, "INCR")],
+            &[
+                (Shared, "INCRBY 100"),
+                (Early, "INCRBY 50"),
+                (End, &expire),
+                (Late, "INCR"),
+            ],
+            text("1"),
+        ),
+        redis_case(
+            "sudden",
+            &[
+                (Shared, "INCRBY 100"),
+                (SuddenEnd, &format!("PEXPIRE {SHORT_TTL_MS}")),
+                (Unnoticed, "INCR"),
+            ],
             text("1"),
         ),
         redis_case(
@@ -132,7 +157,7 @@ fn redis_cases() -> Vec<Case> {
 }
 
 fn native_cases() -> Vec<Case> {
-    use Step::{Early, End, Late, Reuse, Shared};
+    use Step::{Early, End, Late, Reuse, Shared, SuddenEnd, Unnoticed};
     let add = |element: &str| Operation::Change {
         add: vec![element.to_owned()],
         remove: Vec::new(),
@@ -161,8 +186,17 @@ fn native_cases() -> Vec<Case> {
     let key = ScriptKey::new(BucketKind::Counter, "late");
     let requests = vec![
         (Shared, count(&key, 100)),
+        (Early, count(&key, 50)),
         (End, expire(&key, TTL_MS)),
         (Late, count(&key, 1)),
+    ];
+    push(key, requests, Some(Value::Counter(1)));
+
+    let key = ScriptKey::new(BucketKind::Counter, "sudden");
+    let requests = vec![
+        (Shared, count(&key, 100)),
+        (SuddenEnd, expire(&key, SHORT_TTL_MS)),
+        (Unnoticed, count(&key, 1)),
     ];
     push(key, requests, Some(Value::Counter(1)));
 
@@ -198,7 +232,11 @@ impl SurvivorWorkload {
         let all = self.cases.iter().flat_map(|case| &case.requests);
         let due = all.filter(|(when, _)| *when == step);
         write_all(world, node, due.map(|(_, it)| it.clone()).collect());
-        world.run_for(STEP_MS * 1_000);
+        let pause_ms = match step {
+            Step::SuddenEnd => SHORT_TTL_MS + SKEW_US / 1_000,
+            _ => STEP_MS,
+        };
+        world.run_for(pause_ms * 1_000);
     }
 }
 
@@ -222,7 +260,8 @@ impl Workload for SurvivorWorkload {
 
         self.run_step(world, Step::Shared, adder);
         world.network.split(&side);
-        world.run_for(STEP_MS * 1_000);
+        self.run_step(world, Step::SuddenEnd, ender);
+        self.run_step(world, Step::Unnoticed, adder);
         self.run_step(world, Step::Early, adder);
         self.run_step(world, Step::End, ender);
         self.run_step(world, Step::Late, adder);

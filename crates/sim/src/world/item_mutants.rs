@@ -15,6 +15,8 @@ use crate::id_chunks::CounterItem;
 const MARKER: &[u8] = &[2, 1];
 /// The start of a Redis reset.
 const RESET: &[u8] = &[2, 12];
+/// The start of a Redis snapshot.
+const SNAPSHOT: &[u8] = &[2, 13];
 /// A Redis delete marker that deletes no epoch.
 const EMPTY_MARKER: &[u8] = &[2, 1, 0, 0];
 /// A deferred removal without targets.
@@ -58,6 +60,10 @@ pub(super) fn lose_markers(batch: &mut Batch) {
 
 pub(super) fn lose_resets(batch: &mut Batch) {
     neutralize(batch, RESET);
+}
+
+pub(super) fn lose_snapshots(batch: &mut Batch) {
+    neutralize(batch, SNAPSHOT);
 }
 
 pub(super) fn lose_baselines(batch: &mut Batch) {

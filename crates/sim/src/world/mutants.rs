@@ -17,7 +17,9 @@ use quorate_storage::{Batch, DurabilityLevel, Family, Op as RowOp, OpKind, Stora
 
 use super::World;
 use super::host::Host;
-use super::item_mutants::{lose_baselines, lose_markers, lose_resets, lose_write_times};
+use super::item_mutants::{
+    lose_baselines, lose_markers, lose_resets, lose_snapshots, lose_write_times,
+};
 use crate::clients::BUCKET;
 use crate::formats::{DIGEST_BYTES, record_key_for_leaf, value_ids};
 use crate::id_chunks::sealed_chunks;
@@ -217,6 +219,7 @@ impl Mutator {
             Some(Mutant::LoseMarks) => host.disk.mutate_commits(lose_markers),
             Some(Mutant::LoseResets) => host.disk.mutate_commits(lose_resets),
             Some(Mutant::LoseBaselines) => host.disk.mutate_commits(lose_baselines),
+            Some(Mutant::LoseSnapshots) => host.disk.mutate_commits(lose_snapshots),
             Some(Mutant::GrantEverySeal) => {
                 let seal = host.disk.peek(Family::Meta, b"seal");
                 let run = seal.and_then(|seal| Some(u128::from_be_bytes(*seal.first_chunk()?)));

@@ -100,6 +100,7 @@ test_mutants! {
     LoseWriteTimes
     LoseResets
     LoseBaselines
+    LoseSnapshots
     GrantEverySeal
     GrantNoSeal
     HideDuplicates
