@@ -45,7 +45,7 @@ impl Coordinator {
             log.record_reply(now, from, &reply);
         }
         match &mut state.kind {
-            RequestKind::Write(_) => self.on_write_reply(cx, id, from, reply),
+            RequestKind::Write(_) => self.on_write_reply(cx, id, from, reply, repeats),
             RequestKind::Read(_) => self.on_read_reply(cx, id, from, reply, repeats),
             RequestKind::Change(_) => self.on_change_reply(cx, from, id, reply),
             RequestKind::List(_) => {

@@ -90,7 +90,7 @@ pub(crate) struct Coordinator {
     layout_json: OnceCell<Bytes>,
     requests: BTreeMap<RequestId, RequestState>,
     /// Maps the message id of each repeated replica query to the read's request id and the query's
-    /// repeat count.
+    /// repeat count. For a write to a promoted replica, the count is that of its promotions.
     follow_ups: SmallMap<RequestId, (RequestId, u32)>,
     /// Maps the message id of each in-flight scan to its listing.
     scans: SmallMap<RequestId, RequestId>,

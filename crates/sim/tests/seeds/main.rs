@@ -313,6 +313,11 @@ fn conditional_writes_have_one_winner_while_the_home_moves() {
 }
 
 #[test]
+fn a_write_succeeds_at_a_replica_that_leaves_and_returns_meanwhile() {
+    hold([(179_951_848_600_028, Profile::HOME_MOVES)], &[]);
+}
+
+#[test]
 #[ignore = "slow"]
 fn exclusive_writes_have_one_winner_despite_faults() {
     let sometimes = ["winner", "OwnershipAcquired", "LayoutComplete"];

@@ -150,15 +150,24 @@ impl Coordinator {
         unreachable
     }
 
-    /// Step 4. Counts the reply of a primary or fallback, which may be this node.
+    /// Step 4. Counts the reply of a primary or fallback, which may be this node. `promotions`
+    /// identifies the role in which it was asked.
     pub(crate) fn on_write_reply(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
         from: NodeId,
         reply: ReplicaReply,
+        promotions: u32,
     ) {
+        let is_outdated = self
+            .write_state(id)
+            .is_some_and(|write| promotions < write.promotions(from));
         match reply {
+            ReplicaReply::Merged { .. } if is_outdated => {
+                self.update_acks(id, |write| write.mark_acknowledged_earlier(from));
+            }
+            _ if is_outdated => {}
             ReplicaReply::Merged { synced } => {
                 self.update_acks(id, |write| write.mark_acknowledged(from, synced));
             }

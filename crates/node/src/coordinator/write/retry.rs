@@ -122,7 +122,12 @@ impl Coordinator {
             self.mark_write_failed(id, node);
             self.request_hint(cx, id, node);
         } else {
-            send_to_primary(cx, id, request_cx, &write.target, node, merge);
+            let promotions = write.promotions(node);
+            let message_id = if promotions == 0 { id } else { cx.fresh_id() };
+            send_to_primary(cx, message_id, request_cx, &write.target, node, merge);
+            if promotions > 0 {
+                self.follow_ups.insert(message_id, (id, promotions));
+            }
         }
     }
 

@@ -81,9 +81,9 @@ pub(crate) struct WriteState {
     /// When to retry the replicas that rejected the write temporarily.
     pub(crate) resend_at: Option<Time>,
     /// Nodes that became replicas during this write, after an earlier role as a fallback or former
-    /// replica. Their acknowledgements do not count. See [`WriteState::mark_promoted_replicas`].
-    promoted: BTreeSet<NodeId>,
-    /// The `promoted` nodes that have acknowledged the write in either role. They have accepted its
+    /// replica, and how often. See [`WriteState::mark_promoted_replicas`].
+    promotions: SmallMap<NodeId, u32>,
+    /// The nodes that have acknowledged the write in an earlier role. They have accepted its
     /// token, even if they no longer store it.
     confirmed: BTreeSet<NodeId>,
     /// Nodes that were contacted as replicas, and then stopped being replicas.
@@ -159,7 +159,7 @@ impl WriteState {
             quiet: BTreeSet::new(),
             relays: RelayAssignments::default(),
             resend_at: None,
-            promoted: BTreeSet::new(),
+            promotions: SmallMap::new(),
             confirmed: BTreeSet::new(),
             left: BTreeSet::new(),
         }
@@ -253,8 +253,8 @@ impl WriteState {
     /// Updates the state after a layout change, given the current `replicas`.
     ///
     /// A fallback that has become a replica must receive the write again, because a hint is not
-    /// part of its own data. Its acknowledgements no longer count, because those for the hint and
-    /// for the write are indistinguishable.
+    /// part of its own data. Its replies for the hint no longer count, so the write is sent under
+    /// another message id.
     ///
     /// The same applies to a node that stopped being a replica and became one again, because it has
     /// deleted the write in the meantime.
@@ -266,11 +266,21 @@ impl WriteState {
             if self.fallbacks.remove(*node) | self.left.remove(node) {
                 self.confirmed
                     .extend(self.has_acknowledged(*node).then_some(*node));
-                self.promoted.insert(*node);
-                self.acks.insert(*node, AckState::Failed);
+                *self.promotions.entry(*node).or_default() += 1;
+                self.acks.remove(node);
                 self.contacted.remove(node);
             }
         }
+    }
+
+    /// How often a node has been promoted. This number identifies its current role.
+    pub(crate) fn promotions(&self, node: NodeId) -> u32 {
+        self.promotions.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Records an acknowledgement that a node has sent before its promotion.
+    pub(crate) fn mark_acknowledged_earlier(&mut self, node: NodeId) {
+        self.confirmed.insert(node);
     }
 
     /// Whether a node may serve as a fallback. A node contacted as a replica may not, because its
@@ -278,7 +288,7 @@ impl WriteState {
     pub(crate) fn may_be_fallback(&self, node: NodeId) -> bool {
         !self.fallbacks.contains(node)
             && !self.contacted.contains_key(&node)
-            && !self.promoted.contains(&node)
+            && self.promotions(node) == 0
     }
 
     /// Assigns a fallback to a primary, and waits for its acknowledgement.
@@ -384,10 +394,6 @@ impl WriteState {
 
     /// Records that a node has acknowledged the write.
     pub(crate) fn mark_acknowledged(&mut self, node: NodeId, synced: bool) {
-        if self.promoted.contains(&node) {
-            self.confirmed.insert(node);
-            return;
-        }
         let ack = self.acks.entry(node).or_insert(AckState::Written);
         if synced {
             *ack = AckState::Synced;
@@ -432,7 +438,7 @@ impl WriteState {
         let pw = self.requirements.pw.quorum_state(has_acked, has_failed);
         let fence = self.requirements.fence.quorum_state(
             |n| self.has_accepted_token(n),
-            |n| has_failed(n) && !self.promoted.contains(&n),
+            |n| has_failed(n) && self.promotions(n) == 0,
         );
         // An unsynced acknowledgement counts as a failure for `dw`, because the replica will not
         // report its sync later.
