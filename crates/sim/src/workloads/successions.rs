@@ -34,7 +34,7 @@ pub(crate) struct SuccessionWorkload {
 fn wait_until_ready(world: &mut World, node: usize) {
     world.run_until(SETTLE_US, POLL_US, |world| {
         let node = world.cluster.hosts[node].node.as_ref();
-        node.is_some_and(|node| node.ready().is_ok())
+        node.is_some_and(|node| node.ready().is_ok() && node.inspect().is_verified())
     });
 }
 

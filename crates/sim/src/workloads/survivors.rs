@@ -22,7 +22,7 @@ const STEP_MS: u64 = 8_000;
 /// A TTL that ends between two steps.
 const TTL_MS: u64 = STEP_MS / 2;
 /// A TTL that ends before a node notices a partition.
-const SHORT_TTL_MS: u64 = 200;
+const SHORT_TTL_MS: u64 = 1_000;
 /// More members than version 0.3 remembered removals for.
 const MEMBERS: usize = 120;
 
