@@ -262,6 +262,30 @@ fn a_backup_as_root_uses_the_rights_of_the_directory_owner() {
 }
 
 #[test]
+fn a_backup_without_its_files_never_looks_complete() {
+    let cluster = Cluster::start(1);
+    let place = tempfile::tempdir().unwrap();
+    let location = place.path().to_str().unwrap();
+    cluster.ok(&["put", "b", "k", "v"]);
+    cluster.ok(&["backup", "create", "--to", location]);
+    let folder = place.path().read_dir().unwrap().next().unwrap().unwrap();
+    fs::remove_dir_all(folder.path().join("data")).unwrap();
+    cluster.ok(&["backup", "create", "--to", location]);
+
+    let listed = cluster.ok(&["backup", "list", "--from", location]);
+    let verified = cluster
+        .cli(&["backup", "verify", "--from", location])
+        .expect(1);
+    for table in [listed.text(), verified.text()] {
+        let states: Vec<_> = table
+            .lines()
+            .filter_map(|row| row.split_whitespace().last())
+            .collect();
+        assert_eq!(states, ["STATE", "damaged", "complete"]);
+    }
+}
+
+#[test]
 fn a_restore_selects_the_latest_backup_up_to_a_given_time() {
     let cluster = Cluster::start(1);
     let place = cluster.dir().join("backups");
@@ -344,7 +368,7 @@ fn backup_failures_with_a_node_down_are_isolated_per_bucket() {
     for bucket in ["cache", "strict"] {
         let left_out = format!("skipped bucket '{bucket}'");
         assert!(partial.stderr.contains(&left_out), "{partial:?}");
-        let hint = format!("--at {first} --bucket '{bucket}'");
+        let hint = format!("--at {first} --bucket {bucket}");
         assert!(restored.stderr.contains(&hint), "{restored:?}");
     }
     // A linearizable bucket cannot be created while a node is down.

@@ -194,7 +194,7 @@ fn directories_are_imported_once_and_verified() {
         &named,
         "files",
     ];
-    let first = json(&import, 0);
+    let first = json(&import, 1);
     assert_eq!(
         (&first["stored"], &first["unchanged"]),
         (&5.into(), &0.into()),
@@ -206,7 +206,7 @@ fn directories_are_imported_once_and_verified() {
         (&1.into(), &1.into()),
         "{first}"
     );
-    let again = json(&import, 0);
+    let again = json(&import, 1);
     assert_eq!(
         (&again["stored"], &again["unchanged"]),
         (&0.into(), &5.into()),
@@ -237,7 +237,7 @@ fn directories_are_imported_once_and_verified() {
         "{wrong}"
     );
     // A second import replaces the values that have changed.
-    assert_eq!(json(&import, 0)["stored"], 2);
+    assert_eq!(json(&import, 1)["stored"], 2);
     assert_eq!(json(&verify, 0)["intact"], 5);
 
     let _ = cluster

@@ -48,6 +48,7 @@ mod gossip;
 mod grown;
 mod hanging_syncs;
 mod idle_peers;
+mod input;
 mod isolated_status;
 mod latency;
 mod lifecycle;

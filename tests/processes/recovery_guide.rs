@@ -263,7 +263,7 @@ fn an_interrupted_restore_reports_changed_settings_and_how_to_resume() {
         .find_map(|line| line.split_once("to resume, rerun with: "))
         .expect("a hint")
         .1;
-    assert_says(hint, "--bucket 'carts' --as 'copy' --continue");
+    assert_says(hint, "--bucket carts --as copy --continue");
     let resumed = run(
         &cluster,
         0,

@@ -123,7 +123,7 @@ fn a_region_joins_and_retires_and_backups_from_before_and_after_are_restored() {
     let restore = format!("backup restore --from {before}");
     let said = run(&cluster, 1, &restore);
     assert_says(&said, "skipped bucket 'american'");
-    assert_says(&said, "create american --regions REGIONS --kind 'lww'");
+    assert_says(&said, "create american --regions REGIONS --kind lww");
     assert_has(&cluster, 1, "both", "before");
     assert_has(&cluster, 3, "other", "before");
     assert!(!run(&cluster, 0, "bucket list").contains("american"));

@@ -138,7 +138,7 @@ fn a_skipped_line_removes_nothing() {
         "-o",
         "json",
     ];
-    let done = cluster.ok(&arguments).json();
+    let done = cluster.cli(&arguments).expect(1).json();
     assert_eq!((&done["stored"], &done["invalid"]), (&0.into(), &1.into()));
     let exported = cluster.ok(&["export", "b"]);
     assert!(exported.text().contains("\"old\""), "{exported:?}");
@@ -192,7 +192,21 @@ fn an_import_restores_siblings_beyond_the_limit() {
     cluster.ok(&["bucket", "create", "l", "--kind", "lww"]);
     cluster.ok(&["put", "l", "k", "before"]);
     fs::write(&file, &old).expect("a file");
-    assert_eq!(stored(&["--bucket", "l", "--skip-invalid"]), 0);
+    let import = [
+        "import",
+        "--overwrite",
+        "--skip-invalid",
+        "--bucket",
+        "l",
+        text(&file),
+    ];
+    assert!(
+        cluster
+            .cli(&import)
+            .expect(1)
+            .stderr
+            .contains("all keys were skipped")
+    );
     assert_eq!(cluster.ok(&["get", "l", "k"]).text(), "before");
 }
 
@@ -533,8 +547,8 @@ fn no_key_is_skipped_after_a_full_disk() {
 
     let whole = cluster.ok(&["list", "b"]).text().to_owned();
     let why = fails("list");
-    let (_, after) = why.split_once("--after '").expect("an advice");
-    let (last, _) = after.split_once('\'').expect("a key");
+    let (_, after) = why.split_once("--after ").expect("an advice");
+    let (last, _) = after.split_once('\n').expect("a key");
     let written = fs::read_to_string(&out).expect("it is there");
     // The output may have more after this key, which has to be removed.
     let end = written.find(last).expect("the key was written");

@@ -2,7 +2,11 @@
 
 import json
 import os
+import socket
 import subprocess
+from contextlib import suppress
+from socketserver import ThreadingTCPServer
+from threading import Thread
 
 import pytest
 import redis
@@ -254,7 +258,7 @@ def test_tls_and_a_user_who_may_only_read(nodes, start_valkey, tmp_path):
     ca, ca_key = certify("ca")
     extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
     certificate, key = certify("valkey", "-CA", ca, "-CAkey", ca_key, *extensions)
-    rights = ["~*", "+@read", "+info", "+select", "+multi", "+exec"]
+    rights = ["~*", "+@read", "+info", "+select"]
     valkey = start_valkey(
         *["--port", 0, "--tls-port", "{port}", "--tls-ca-cert-file", ca],
         *["--tls-cert-file", certificate, "--tls-key-file", key],
@@ -283,3 +287,78 @@ def test_a_source_that_may_lack_data_is_rejected(start_valkey):
     replica = start_valkey("--replicaof", "127.0.0.1", 1)
     assert "master link is down" in run(None, replica.url, code=1)
     assert "[/DATABASE]" in run(None, f"{replica.url}/sesame@host", code=2)
+
+
+def fill_memory(valkey, share):
+    """Stores 3,000 keys of 10 KB, and sets a limit of which they use this share."""
+    client = redis.Redis(port=valkey.port)
+    for number in range(3_000):
+        client.set(f"key:{number}", bytes(10_000))
+    client.config_set("maxmemory", int(client.info()["used_memory"] / share))
+    return client
+
+
+def test_an_almost_full_source_evicts_nothing(start_valkey):
+    valkey = start_valkey("--maxmemory-policy", "allkeys-lru")
+    source = fill_memory(valkey, 0.95)
+    assert "3000 compatible" in run(None, valkey.url, "--check")
+    assert source.dbsize() == 3_000
+
+    source.config_set("maxmemory", source.info()["used_memory"] + (4 << 20))
+    source.setrange("large", 2 << 20, "x")
+    assert "raise maxmemory" in run(None, valkey.url, "--check", code=1)
+    assert source.dbsize() == 3_001
+
+
+def test_a_full_source_without_eviction_can_be_read(start_valkey):
+    valkey = start_valkey()
+    fill_memory(valkey, 1.1)
+    assert "3000 compatible" in run(None, valkey.url, "--check")
+
+
+def test_nothing_is_deleted_once_the_source_has_evicted_keys(nodes, start_valkey):
+    valkey = start_valkey("--maxmemory-policy", "allkeys-random")
+    source = redis.Redis(port=valkey.port)
+    source.mset({f"key:{number}": bytes(1_000) for number in range(2_000)})
+    run(nodes, valkey.url)
+    # Another client causes evictions when the import begins to scan.
+    with Relay(valkey.port, b"SCAN", lambda: evict_some(source)) as url:
+        assert "is evicting keys" in run(nodes, url, "--overwrite", "--delete", code=1)
+    assert source.dbsize() < 2_000
+    assert len(content(nodes.redis_ports[0], 0)) == 2_000
+
+
+def evict_some(client):
+    client.config_set("maxmemory", client.info()["used_memory"] - 500_000)
+    client.config_set("maxmemory", 0)
+
+
+class Relay(ThreadingTCPServer):
+    """Forwards connections to a port, and calls `action` before the first `word` passes."""
+
+    daemon_threads = True
+
+    def __init__(self, port, word, action):
+        super().__init__(("127.0.0.1", 0), None)
+        self.port, self.word, self.action = port, word, action
+
+    def __enter__(self):
+        Thread(target=self.serve_forever).start()
+        return f"redis://127.0.0.1:{self.server_address[1]}"
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def finish_request(self, client, _):
+        with socket.create_connection(("127.0.0.1", self.port)) as server:
+            Thread(target=self.forward, args=(server, client), daemon=True).start()
+            self.forward(client, server)
+
+    def forward(self, source, target):
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                if self.action and self.word in data:
+                    self.action()
+                    self.action = None
+                target.sendall(data)

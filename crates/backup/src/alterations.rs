@@ -191,7 +191,7 @@ async fn an_impossible_quorum_does_not_change_n() {
 #[test]
 fn missing_regions_hint_keeps_the_keyspace() {
     let remedy = missing_regions_hint("b", &shop_properties(&[("regions", "eu")]));
-    assert!(remedy.contains("--keyspace 'shop'"), "{remedy}");
+    assert!(remedy.contains("--keyspace shop"), "{remedy}");
 }
 
 #[tokio::test]

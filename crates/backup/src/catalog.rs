@@ -17,6 +17,8 @@ pub struct BackupCatalog {
     /// The paths of files that are named like manifests but cannot be decoded. They are either
     /// corrupt, so that their backups cannot be restored, or were written by someone else.
     pub damaged: Vec<String>,
+    /// The paths of the manifests that the storage has moved to an archive tier.
+    pub archived: Vec<String>,
     /// The unfinished first backups of new histories. They may take hours, and already prove that
     /// the cluster has a copy.
     starting: Vec<Manifest>,
@@ -118,7 +120,7 @@ impl BackupCatalog {
             match Manifest::load(repository, &saved.path).await {
                 // Without all regions, the cluster may have taken its own backups for a copy's.
                 Ok(manifest) if !manifest.lacks_region => catalog.starting.push(manifest),
-                Ok(_) | Err(Error::Damaged { .. }) => {}
+                Ok(_) | Err(Error::Damaged { .. } | Error::Archived { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -126,6 +128,7 @@ impl BackupCatalog {
             match Manifest::load(repository, &saved.path).await {
                 Ok(manifest) => catalog.all.push(manifest),
                 Err(Error::Damaged { path }) => catalog.damaged.push(path),
+                Err(Error::Archived { path }) => catalog.archived.push(path),
                 Err(error) => return Err(error),
             }
         }

@@ -1,6 +1,6 @@
 //! Creates full and incremental backups.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
 use crate::file::RunWriter;
+use crate::inventory::Inventory;
 use crate::lineage::{Receipt, random_id};
 use crate::manifest::{
     BucketManifest, COMPLETE, DATA, FileInfo, KeyPosition, Manifest, UNFINISHED,
@@ -171,7 +172,7 @@ async fn run(
             .latest
             .as_ref()
             .filter(|last| is_reusable(last, last.has_own_receipt()));
-        new_manifest(last.map_or_else(Vec::new, |last| last.reusable_runs().to_vec()))
+        new_manifest(last.map_or_else(Vec::new, |last| last.reusable_runs(now).to_vec()))
     });
     let write = async |mut manifest: Manifest| {
         // A resumed backup keeps the warning, because it does not return to earlier buckets.
@@ -193,8 +194,10 @@ async fn run(
         Ok((manifest, failures))
     };
     let written = match write(manifest).await {
-        // A file of the previous backup is damaged, so fall back to a full backup.
-        Err(Error::Damaged { .. }) => write(new_manifest(Vec::new())).await,
+        // A file of the previous backup cannot be read, so fall back to a full backup.
+        Err(Error::Damaged { .. } | Error::Archived { .. }) => {
+            write(new_manifest(Vec::new())).await
+        }
         written => written,
     };
     written.map(|(manifest, failures)| CreateSummary {
@@ -257,7 +260,7 @@ async fn write_backup(
         known,
         writer: RunWriter::new(repository.clone(), folder.clone()),
         repository: repository.clone(),
-        counted: VecDeque::new(),
+        counted: None,
         saved: (manifest.clone(), Instant::now()),
         manifest,
         progress,
@@ -324,16 +327,8 @@ async fn has_all_files(
     manifest: &Manifest,
     folder: Option<&str>,
 ) -> Result<bool, Error> {
-    let history_folder = format!("{DATA}/{}", manifest.history);
-    let stored: HashMap<String, u64> = repository
-        .list(&history_folder)
-        .await?
-        .into_iter()
-        .map(|file| (file.location.to_string(), file.size))
-        .collect();
-    let missing = manifest
-        .files()
-        .find(|file| stored.get(&file.path) != Some(&file.bytes));
+    let inventory = Inventory::list(repository, Some(&manifest.history)).await?;
+    let missing = inventory.first_missing_file(manifest);
     match missing {
         Some(file) if folder.is_some_and(|folder| file.path.starts_with(folder)) => {
             Err(Error::Lost {
@@ -392,8 +387,9 @@ struct RunBuilder<'a> {
     known: BaseBackupCursor,
     writer: RunWriter,
     repository: Repository,
-    /// For each file awaiting upload, the per-bucket key counts at the end of that file.
-    counted: VecDeque<Vec<BucketManifest>>,
+    /// The per-bucket key counts at the end of the file that is being uploaded. `None` for the
+    /// last file.
+    counted: Option<Vec<BucketManifest>>,
     /// The most recently saved manifest, and when it was saved.
     saved: (Manifest, Instant),
     manifest: Manifest,
@@ -439,9 +435,9 @@ impl RunBuilder<'_> {
         {
             return Err(error);
         }
-        for (file, last) in self.writer.finish().await? {
-            self.record_upload(file, last).await?;
-        }
+        self.finish_upload().await?;
+        self.writer.begin_upload();
+        self.finish_upload().await?;
         Ok(failures)
     }
 
@@ -555,16 +551,27 @@ impl RunBuilder<'_> {
             let Some(change) = change else {
                 continue;
             };
-            let files = self.writer.finished_file_count();
-            let uploaded = self.writer.push(bucket, change).await?;
-            if self.writer.finished_file_count() > files {
-                self.counted.push_back(self.manifest.buckets.clone());
-            }
-            if let Some((file, last)) = uploaded {
-                self.record_upload(file, last).await?;
+            self.writer.push(bucket, change);
+            if self.writer.is_full() {
+                self.finish_upload().await?;
+                self.counted = Some(self.manifest.buckets.clone());
+                self.writer.begin_upload();
             }
         }
         Ok(())
+    }
+
+    /// Waits for the upload in flight, with heartbeats, because it can take minutes.
+    async fn finish_upload(&mut self) -> Result<(), Error> {
+        loop {
+            let (saved, saved_at) = &self.saved;
+            let upload = self.writer.wait_for_upload();
+            match timeout_at(*saved_at + HEARTBEAT_INTERVAL, upload).await {
+                Ok(Ok(Some((file, last)))) => return self.record_upload(file, last).await,
+                Ok(result) => return result.map(drop),
+                Err(_) => self.save_checkpoint(saved.clone()).await?,
+            }
+        }
     }
 
     /// Adds an uploaded file to the manifest and saves a checkpoint, so that an interrupted backup
@@ -574,7 +581,7 @@ impl RunBuilder<'_> {
         let run = self.manifest.runs.last_mut().expect("there is a new run");
         run.files.push(file);
         self.manifest.reached = Some(last);
-        let Some(counted) = self.counted.pop_front() else {
+        let Some(counted) = self.counted.take() else {
             return Ok(());
         };
         let mut unfinished = self.manifest.clone();

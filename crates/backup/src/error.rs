@@ -1,5 +1,6 @@
 //! The error type for backup operations.
 
+use std::error::Error as StdError;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -64,6 +65,12 @@ pub enum Error {
         /// The file's path in the repository.
         path: String,
     },
+    /// The storage has moved a file to an archive tier, from which it cannot be read.
+    #[error("{path} is archived; retrieve it, and exclude backups from the lifecycle rule")]
+    Archived {
+        /// The file's path in the repository.
+        path: String,
+    },
     /// A recently uploaded file has disappeared.
     #[error("uploaded file {path} is missing; check for storage data loss or a concurrent prune")]
     Lost {
@@ -92,9 +99,13 @@ pub enum Error {
 
 impl Error {
     /// Wraps a storage error. `object_store` reports the server's raw response, so this recognizes
-    /// common misconfigurations in it and adds a hint.
-    pub(crate) fn storage(doing: String, source: object_store::Error) -> Error {
-        let text = source.to_string();
+    /// common misconfigurations in it and adds a hint. `location_hint` ends the message.
+    pub(crate) fn storage(
+        doing: String,
+        source: object_store::Error,
+        location_hint: &str,
+    ) -> Error {
+        let text = with_causes(&source);
         let reason = if text.contains("169.254.169.254") {
             // Without credentials, `object_store` falls back to the cloud's instance metadata
             // service.
@@ -116,9 +127,17 @@ impl Error {
         };
         Error::Storage {
             doing,
-            reason,
+            reason: reason + location_hint,
             source,
         }
+    }
+
+    /// Whether S3 or Azure has rejected a read because the object is in an archive tier.
+    pub(crate) fn is_archived(&self) -> bool {
+        let Error::Storage { reason, .. } = self else {
+            return false;
+        };
+        reason.contains("InvalidObjectState") || reason.contains("BlobArchived")
     }
 
     /// Whether the storage has no space left.
@@ -151,14 +170,25 @@ impl Error {
     }
 }
 
+/// Returns an error and its causes, outermost first.
+fn chain(error: &object_store::Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(Some(error as &dyn StdError), |error| (*error).source())
+}
+
+/// Returns the message of an error with the causes that it omits. The HTTP client's own message is
+/// only "error sending request".
+fn with_causes(error: &object_store::Error) -> String {
+    let mut text = error.to_string();
+    for cause in chain(error).map(ToString::to_string) {
+        // The URL of a request may contain a signature.
+        if !text.contains(&cause) && !cause.contains("://") {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
 /// Returns the kind of the first I/O error in the chain of causes.
 fn io_kind(error: &object_store::Error) -> Option<ErrorKind> {
-    let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return Some(error.kind());
-        }
-        cause = error.source();
-    }
-    None
+    chain(error).find_map(|cause| Some(cause.downcast_ref::<io::Error>()?.kind()))
 }

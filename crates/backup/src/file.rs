@@ -178,54 +178,42 @@ impl RunWriter {
         }
     }
 
-    /// Appends a change. Changes must be sorted by [`KeyPosition`]. If this fills the current file,
-    /// starts its upload and returns the previously uploaded file, if any.
-    pub(crate) async fn push(
-        &mut self,
-        bucket: &str,
-        change: Change,
-    ) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
+    /// Appends a change. Changes must be sorted by [`KeyPosition`].
+    pub(crate) fn push(&mut self, bucket: &str, change: Change) {
         self.file.push(bucket, change);
-        if self.file.data.len() < FILE_BYTES && self.file.keys < FILE_KEYS {
-            return Ok(None);
+    }
+
+    /// Whether the current file should be uploaded before further changes are appended.
+    pub(crate) fn is_full(&self) -> bool {
+        self.file.data.len() >= FILE_BYTES || self.file.keys >= FILE_KEYS
+    }
+
+    /// Starts to upload the current file, unless it is empty. The previous upload must have been
+    /// awaited.
+    pub(crate) fn begin_upload(&mut self) {
+        assert!(self.upload.is_none(), "one upload at a time");
+        if self.file.keys == 0 {
+            return;
         }
-        let uploaded = self.wait_for_upload().await?;
-        self.begin_upload();
-        Ok(uploaded)
-    }
-
-    /// Returns the number of files that have been filled and handed off for upload.
-    pub(crate) fn finished_file_count(&self) -> usize {
-        self.count
-    }
-
-    fn begin_upload(&mut self) {
         self.count += 1;
         let next = OpenFile::new(&self.repository, &self.folder, self.count);
         let full = std::mem::replace(&mut self.file, next);
         self.upload = Some(tokio::spawn(full.upload(self.repository.clone())));
     }
 
-    /// Waits for the upload in flight, if any.
-    async fn wait_for_upload(&mut self) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
-        match self.upload.take() {
-            None => Ok(None),
-            Some(upload) => match upload.await {
-                Ok(uploaded) => uploaded.map(Some),
-                Err(error) => std::panic::resume_unwind(error.into_panic()),
-            },
+    /// Waits for the upload in flight, if any. The future may be cancelled.
+    pub(crate) async fn wait_for_upload(
+        &mut self,
+    ) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
+        let Some(upload) = &mut self.upload else {
+            return Ok(None);
+        };
+        let uploaded = upload.await;
+        self.upload = None;
+        match uploaded {
+            Ok(uploaded) => uploaded.map(Some),
+            Err(error) => std::panic::resume_unwind(error.into_panic()),
         }
-    }
-
-    /// Uploads the remaining data. Returns the uploaded files, except those that earlier calls to
-    /// [`RunWriter::push`] returned.
-    pub(crate) async fn finish(&mut self) -> Result<Vec<(FileInfo, KeyPosition)>, Error> {
-        let mut files: Vec<_> = self.wait_for_upload().await?.into_iter().collect();
-        if self.file.keys > 0 {
-            self.begin_upload();
-            files.extend(self.wait_for_upload().await?);
-        }
-        Ok(files)
     }
 }
 

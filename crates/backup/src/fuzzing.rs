@@ -82,7 +82,10 @@ impl DataFile {
             keys_at: self.sealed_values.len() as u64,
             buckets: vec![BUCKET.to_owned()],
         };
-        Run { files: vec![info] }
+        Run {
+            files: vec![info],
+            started_ms: 0,
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The key that encrypts backups.
 
+use quorate_protocol::read_text;
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -54,7 +55,7 @@ impl Key {
             path: path.to_owned(),
             reason,
         };
-        let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
+        let text = read_text(path).map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => failed(format!(
                 "{error}; check the file ownership (chown to the service user)"
             )),

@@ -30,7 +30,7 @@
 //! run has the keys changed or deleted since its predecessor. A new backup adds one run and shares
 //! the earlier ones with the previous backup. Once the most recent runs have grown large in total,
 //! the new run replaces them (`Manifest::reusable_runs`). A backup thus needs only a few runs, and
-//! each value is re-uploaded only a few times.
+//! each value is re-uploaded only a few times. No run is reused for more than a week.
 //!
 //! A *partial* backup lacks the buckets that could not be read ([`Manifest::missing`]). Its runs
 //! may still contain keys of those buckets. These keys are never restored, but the next backup need
@@ -58,8 +58,11 @@
 //!
 //! # Modules
 //!
-//! `repository` reads and writes objects, `key` encrypts them, `manifest` and `file` define their
-//! formats, and `merge` combines the runs of a backup. `create`, `restore`, `verify` and `prune`
+//! `location` opens the storage, `repository` reads and writes its objects, and `inventory` finds
+//! the missing ones. `key` encrypts them, `manifest` and `file` define their formats, and `merge`
+//! combines the runs of a backup.
+//!
+//! `create`, `restore`, `verify` and `prune`
 //! implement the operations, and `target` prepares each bucket for a restore. `schedule` decides
 //! when a node starts a backup. `quorate export` and `quorate import` also use `pages`, which reads
 //! values, and `write`, which stores them. `series` detects an emptied cluster, and `settings`
@@ -72,6 +75,7 @@
 //!
 //! `model` has model-based tests with clock jumps and storage failures. `versions` tests forward
 //! compatibility, `alterations` restores after keyspace changes, and `copies` cloned clusters.
+//! `s3_responses` tests slow links and archived files.
 
 #[cfg(test)]
 mod alterations;
@@ -84,9 +88,11 @@ mod error;
 mod file;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod inventory;
 mod key;
 mod key_restore;
 mod lineage;
+mod location;
 mod manifest;
 mod merge;
 #[cfg(test)]
@@ -103,6 +109,8 @@ mod remainder;
 mod repository;
 mod restore;
 mod retries;
+#[cfg(test)]
+mod s3_responses;
 mod schedule;
 mod series;
 mod settings;
@@ -116,13 +124,15 @@ pub use catalog::{BackupCatalog, History, HistoryChoice};
 pub use clock::Clock;
 pub use create::{CreateOptions, CreateSummary, create};
 pub use error::Error;
+pub use inventory::Inventory;
 pub use key::Key;
 pub use lineage::HistoryId;
+pub use location::{local_directory, redact_location};
 pub use manifest::{BucketManifest, Manifest};
 pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
 pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, drop_history, prune};
-pub use repository::{Repository, local_directory, redact_location};
+pub use repository::Repository;
 pub use restore::{KeySelection, RestoreOptions, RestoreSummary, bucket_flags, restore};
 pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};

@@ -22,6 +22,10 @@ const MANIFEST_BYTES_MAX: usize = 96 << 20;
 /// Quorate, and are not read.
 const SEALED_BYTES_MAX: u64 = 128 << 20;
 
+/// How long later backups may share the files of a run: seven days, in milliseconds. A lifecycle
+/// rule that deletes or archives older files spares the recent backups.
+pub(crate) const RUN_AGE_MS_MAX: u64 = 7 * 86_400_000;
+
 /// The folder for the manifests of finished backups, including partial ones.
 pub(crate) const COMPLETE: &str = "backups";
 pub(crate) const UNFINISHED: &str = "unfinished";
@@ -114,6 +118,10 @@ pub struct BucketManifest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) files: Vec<FileInfo>,
+    /// The start of the backup that wrote the run, in milliseconds since the Unix epoch. Versions
+    /// before 0.4 do not store it.
+    #[serde(default)]
+    pub(crate) started_ms: u64,
 }
 
 impl Run {
@@ -151,7 +159,10 @@ impl Manifest {
         started_ms: u64,
         mut runs: Vec<Run>,
     ) -> Self {
-        runs.push(Run::default());
+        runs.push(Run {
+            files: Vec::new(),
+            started_ms,
+        });
         Manifest {
             format: FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -258,12 +269,12 @@ impl Manifest {
 
     /// Returns the sorted runs that the next backup can reuse. A run is replaced once the later
     /// runs together outgrow it. Run sizes therefore grow geometrically towards the oldest, which
-    /// keeps their number small.
-    pub(crate) fn reusable_runs(&self) -> &[Run] {
+    /// keeps their number small. A run is also replaced once it is too old at `now_ms`.
+    pub(crate) fn reusable_runs(&self, now_ms: u64) -> &[Run] {
         let mut later_bytes = self.bytes();
         for (index, run) in self.runs.iter().enumerate() {
             later_bytes -= run.bytes();
-            if run.bytes() < later_bytes {
+            if run.bytes() < later_bytes || now_ms.abs_diff(run.started_ms) > RUN_AGE_MS_MAX {
                 return &self.runs[..index];
             }
         }
@@ -446,6 +457,7 @@ mod tests {
         manifest.runs = sizes
             .iter()
             .map(|&bytes| Run {
+                started_ms: 0,
                 files: vec![FileInfo {
                     path: String::new(),
                     salt: Salt::default(),
@@ -499,7 +511,7 @@ mod tests {
 
     #[test]
     fn small_runs_are_replaced_by_one() {
-        let kept = |sizes: &[u64]| manifest_with_runs(sizes).reusable_runs().len();
+        let kept = |sizes: &[u64]| manifest_with_runs(sizes).reusable_runs(0).len();
         assert_eq!(kept(&[1000]), 1);
         assert_eq!(kept(&[1000, 10]), 2);
         assert_eq!(kept(&[1000, 10, 10]), 3);

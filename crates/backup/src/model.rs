@@ -87,7 +87,7 @@ impl FaultInjector {
             return Ok(());
         }
         let full = store_error(io::Error::from(ErrorKind::StorageFull));
-        Err(Error::storage("write".to_owned(), full))
+        Err(Error::storage("write".to_owned(), full, ""))
     }
 }
 
@@ -540,4 +540,55 @@ async fn a_schedule_reports_missing_and_misdated_backups() {
     assert_eq!(next.unwrap(), ScheduleDecision::Start);
     let warning = schedule.warning(repository).unwrap();
     assert!(warning.contains("is missing"), "{warning}");
+}
+
+/// Makes a backup with a small change on each of these days.
+async fn back_up_daily(model: &mut Model, schedule: &mut Schedule, days: u64) {
+    let (repository, _) = model.machines[0].clone();
+    for _ in 0..days {
+        model.advance_time(DAY_MS);
+        let bucket = model.client.bucket("b");
+        bucket.put("changed", "value").await.unwrap();
+        let created = schedule.back_up(&model.client, &repository, CreateOptions::default());
+        created.await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn recent_backups_need_no_old_files() {
+    let mut model = Model::new(3);
+    let large: Vec<u8> = (0..100_000).map(|_| model.random.random()).collect();
+    model.client.bucket("b").put("large", large).await.unwrap();
+    let mut schedule = Schedule::new(Duration::from_secs(3600), None);
+    back_up_daily(&mut model, &mut schedule, 20).await;
+    let (backups, _) = model.catalog_and_files().await;
+    for backup in &backups.all {
+        for file in backup.files() {
+            let name = file.path.split('/').nth(3).unwrap();
+            let written_by: u64 = name.split('-').next().unwrap().parse().unwrap();
+            assert!(backup.number - written_by <= 7, "{}", file.path);
+        }
+    }
+    let full = backups.all.iter().filter(|it| it.uploaded > 100_000);
+    assert_eq!(full.count(), 3);
+}
+
+#[tokio::test]
+async fn a_schedule_reports_missing_files_and_repairs_the_chain() {
+    let mut model = Model::new(4);
+    let (repository, _) = model.machines[0].clone();
+    let mut schedule = Schedule::new(Duration::from_secs(7 * 86_400), Some("2d".parse().unwrap()));
+    back_up_daily(&mut model, &mut schedule, 2).await;
+    let (_, files) = model.catalog_and_files().await;
+    model.store.delete(&Path::from(&*files[0])).await.unwrap();
+    model.advance_time(HOUR_MS);
+    let next = schedule.poll(&model.client, &repository, Duration::ZERO);
+    assert_eq!(next.await.unwrap(), ScheduleDecision::Start);
+    let warning = schedule.warning(&repository).unwrap();
+    assert!(warning.contains("with missing files: 2"), "{warning}");
+
+    back_up_daily(&mut model, &mut schedule, 2).await;
+    let next = schedule.poll(&model.client, &repository, Duration::ZERO);
+    assert!(matches!(next.await, Ok(ScheduleDecision::Wait(_))));
+    assert_eq!(schedule.warning(&repository), None);
 }

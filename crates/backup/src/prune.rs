@@ -178,6 +178,10 @@ async fn run(
     let data = repository.list(DATA).await?;
     let unfinished = list_manifests(repository, UNFINISHED).await?;
     let catalog = BackupCatalog::load(repository).await?;
+    // Without its manifest, the files of a backup would look unused.
+    if let Some(path) = catalog.archived.first() {
+        return Err(Error::Archived { path: path.clone() });
+    }
     let scope = Scope::new(&catalog, options.history)?;
     let dropped = match policy {
         Some(_) => None,

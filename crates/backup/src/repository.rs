@@ -2,28 +2,27 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
 use object_store::{
-    Error as StoreError, GetOptions, GetRange, GetResultPayload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _,
+    Error as StoreError, GetOptions, GetRange, GetResultPayload, ObjectMeta, ObjectStoreExt as _,
 };
-use url::Url;
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::Error;
 use crate::key::{Key, SALT_BYTES, new_salt};
+use crate::location::{Storage, storage_variables};
 
-/// The timeout for one storage operation. Object storage clients give up earlier, so it mainly
-/// covers network file systems, which block forever if their server is down.
+/// The timeout for one storage operation, and for each [`BYTES_PER_TIMEOUT`] that it transfers.
+/// Network file systems block forever if their server is down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The least that a link must carry per timeout, which is about 220 kbit/s.
+const BYTES_PER_TIMEOUT: u64 = 8 << 20;
 
 /// The maximum number of files in a folder. It stops a listing if the storage returns entries
 /// endlessly.
@@ -35,7 +34,7 @@ const FILES_MAX: usize = 2_000_000;
 /// deleting each other's files.
 #[derive(Clone)]
 pub struct Repository {
-    store: Arc<dyn ObjectStore>,
+    storage: Storage,
     key: Key,
     /// The folder for this key's backups, named after the key id.
     folder: String,
@@ -47,7 +46,7 @@ pub struct Repository {
 
 impl fmt::Debug for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Repository({}, {:?})", self.store, self.key)
+        write!(f, "Repository({}, {:?})", self.storage.client, self.key)
     }
 }
 
@@ -59,53 +58,18 @@ impl Repository {
     /// # Errors
     /// [`Error::Destination`].
     pub fn open(destination: &str, key: Key) -> Result<Repository, Error> {
-        let invalid = |reason: String| Error::Destination {
-            given: redact_location(destination),
-            reason,
-        };
-        let store = match local_directory(destination) {
-            None => {
-                let url = Url::parse(destination).map_err(|error| invalid(error.to_string()))?;
-                // Only the first provider installation in a process succeeds, so ignore the error.
-                #[expect(deprecated, reason = "ring, our only provider, is not post-quantum")]
-                let _ = rustls::crypto::ring::default_provider().install_default();
-                let endpoint = std::env::var("AWS_ENDPOINT_URL").unwrap_or_default();
-                let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");
-                if is_unsafe && std::env::var_os("AWS_ALLOW_HTTP").is_none() {
-                    return Err(invalid(format!(
-                        "AWS_ENDPOINT_URL {} is not encrypted; set AWS_ALLOW_HTTP=true to allow \
-                         plain HTTP",
-                        redact_location(&endpoint)
-                    )));
-                }
-                let variables = std::env::vars()
-                    .filter(|(name, _)| is_storage_variable(name))
-                    .map(|(name, value)| (name.to_lowercase(), value));
-                // Files are deleted one at a time, and services that emulate Google Cloud Storage
-                // may lack its batch endpoint.
-                let defaults = [("google_disable_bulk_delete".to_owned(), "true".to_owned())];
-                let settings = defaults.into_iter().chain(variables);
-                let (store, path) =
-                    object_store::parse_url_opts(&url, settings).map_err(|error| {
-                        // The error message quotes the URL, which may contain secrets.
-                        let redacted = redact_location(url.as_str());
-                        invalid(error.to_string().replace(url.as_str(), &redacted))
-                    })?;
-                Arc::new(PrefixStore::new(store, path)) as Arc<dyn ObjectStore>
-            }
-            Some(path) if !path.is_dir() => {
-                return Err(invalid("no such directory".to_owned()));
-            }
-            Some(path) => {
-                Arc::new(open_directory(&path).map_err(|error| invalid(error.to_string()))?)
-            }
-        };
-        Ok(Repository::new(store, key))
+        let storage = Storage::open(destination, &storage_variables()?)?;
+        Ok(Repository::with_storage(storage, key))
     }
 
-    pub(crate) fn new(store: Arc<dyn ObjectStore>, key: Key) -> Repository {
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn new(store: Arc<dyn object_store::ObjectStore>, key: Key) -> Repository {
+        Repository::with_storage(Storage::new(store), key)
+    }
+
+    pub(crate) fn with_storage(storage: Storage, key: Key) -> Repository {
         Repository {
-            store,
+            storage,
             folder: key.id(),
             key,
             clock: Arc::new(SystemClock),
@@ -152,7 +116,7 @@ impl Repository {
     /// # Errors
     /// If the storage fails.
     pub async fn other_keys_warning(&self) -> Result<Option<String>, Error> {
-        let listed = self.store.list_with_delimiter(None);
+        let listed = self.storage.client.list_with_delimiter(None);
         let listed = self
             .run_with_timeout("list the backup location", listed)
             .await?;
@@ -173,23 +137,42 @@ impl Repository {
         doing: &str,
         work: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, Error> {
+        self.run_transfer(doing, 0, work).await
+    }
+
+    /// Runs a storage operation that transfers `bytes`, under a timeout that allows for them.
+    async fn run_transfer<T>(
+        &self,
+        doing: &str,
+        bytes: u64,
+        work: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, Error> {
         #[cfg(test)]
         let work = self.faults.inject(doing, work);
-        match tokio::time::timeout(self.response_timeout, work).await {
-            Ok(done) => done.map_err(|source| Error::storage(doing.to_owned(), source)),
+        let timeouts = u32::try_from(1 + bytes / BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
+        let timeout = self.response_timeout.saturating_mul(timeouts);
+        let doing = doing.to_owned();
+        match tokio::time::timeout(timeout, work).await {
+            Ok(done) => done.map_err(|source| Error::storage(doing, source, &self.storage.hint)),
             Err(_) => Err(Error::Timeout {
-                doing: doing.to_owned(),
-                after: self.response_timeout,
+                doing,
+                after: timeout,
             }),
         }
     }
 
     pub(crate) async fn put(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
         #[cfg(test)]
-        self.faults.check_space(&*self.store, content.len()).await?;
+        self.faults
+            .check_space(&*self.storage.client, content.len())
+            .await?;
         let location = Path::from(path);
-        let stored = self.store.put(&location, content.into());
-        self.run_with_timeout(&format!("write {path}"), stored)
+        let bytes = content.len() as u64;
+        let stored = self
+            .storage
+            .client_for(bytes)
+            .put(&location, content.into());
+        self.run_transfer(&format!("write {path}"), bytes, stored)
             .await
             .map(drop)
     }
@@ -215,10 +198,12 @@ impl Repository {
         match self.read(path, options, length).await {
             Ok(read) if read.len() as u64 == length => Ok(read),
             Ok(_) => Err(damaged(path)),
-            Err(error @ (Error::Damaged { .. } | Error::Timeout { .. })) => Err(error),
+            Err(
+                error @ (Error::Damaged { .. } | Error::Archived { .. } | Error::Timeout { .. }),
+            ) => Err(error),
             // Check the file size, because reading past the end of a truncated file also causes a
             // storage error.
-            Err(error) => match self.store.head(&Path::from(path)).await {
+            Err(error) => match self.storage.client.head(&Path::from(path)).await {
                 Ok(found) if found.size < end => Err(damaged(path)),
                 _ => Err(error),
             },
@@ -227,8 +212,15 @@ impl Repository {
 
     /// Reads at most `bytes_max` bytes, even if a server sends more than it has announced.
     async fn read(&self, path: &str, options: GetOptions, bytes_max: u64) -> Result<Bytes, Error> {
+        // Whole objects are manifests, which are far smaller than their limit.
+        let bytes = if options.range.is_some() {
+            bytes_max
+        } else {
+            0
+        };
         let read = async {
-            let found = self.store.get_opts(&Path::from(path), options).await?;
+            let client = self.storage.client_for(bytes);
+            let found = client.get_opts(&Path::from(path), options).await?;
             if found.range.end - found.range.start > bytes_max {
                 return Ok(None);
             }
@@ -245,12 +237,18 @@ impl Repository {
             }
             Ok(Some(Bytes::from(read)))
         };
-        match self.run_with_timeout(&format!("read {path}"), read).await {
+        match self
+            .run_transfer(&format!("read {path}"), bytes, read)
+            .await
+        {
             Ok(read) => read.ok_or_else(|| damaged(path)),
             Err(Error::Storage {
                 source: StoreError::NotFound { .. },
                 ..
             }) => Err(damaged(path)),
+            Err(error) if error.is_archived() => Err(Error::Archived {
+                path: path.to_owned(),
+            }),
             Err(error) => Err(error),
         }
     }
@@ -259,7 +257,8 @@ impl Repository {
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, Error> {
         let folder = self.path(folder);
         let listed = self
-            .store
+            .storage
+            .client
             .list(Some(&Path::from(&*folder)))
             .take(FILES_MAX + 1)
             .try_collect::<Vec<ObjectMeta>>();
@@ -278,7 +277,7 @@ impl Repository {
     /// Deletes an object, if it exists.
     pub(crate) async fn delete(&self, path: &str) -> Result<(), Error> {
         let location = Path::from(path);
-        let deleted = self.store.delete(&location);
+        let deleted = self.storage.client.delete(&location);
         match self
             .run_with_timeout(&format!("delete {path}"), deleted)
             .await
@@ -312,65 +311,5 @@ impl Repository {
 pub(crate) fn damaged(path: &str) -> Error {
     Error::Damaged {
         path: path.to_owned(),
-    }
-}
-
-/// Returns the local directory of a backup location, or `None` for an object storage URL.
-#[must_use]
-pub fn local_directory(destination: &str) -> Option<PathBuf> {
-    match Url::parse(destination) {
-        Ok(url) if url.scheme() == "file" => url.to_file_path().ok(),
-        Ok(_) => None,
-        Err(_) => Some(destination.into()),
-    }
-}
-
-/// Returns a backup location for display: without the user information and query of a URL, which
-/// may contain a password or a signature. It does not parse the URL, which may be invalid.
-#[must_use]
-pub fn redact_location(location: &str) -> String {
-    let Some((scheme, rest)) = location.split_once("://") else {
-        return location.to_owned();
-    };
-    match (rest.rsplit_once('@'), rest.split_once('?')) {
-        (None, None) => location.to_owned(),
-        (Some((_, host_and_path)), None) => format!("{scheme}://***@{host_and_path}"),
-        (None, Some((host_and_path, _))) => format!("{scheme}://{host_and_path}?***"),
-        // Redact everything if the URL has both an `@` and a query, because either delimiter may be
-        // part of a secret.
-        (Some(_), Some(_)) => format!("{scheme}://***"),
-    }
-}
-
-/// Whether an environment variable configures object storage. Requiring a provider prefix keeps
-/// unrelated variables from matching short option names such as `region`.
-fn is_storage_variable(name: &str) -> bool {
-    ["AWS_", "GOOGLE_", "AZURE_"]
-        .iter()
-        .any(|prefix| name.starts_with(prefix))
-}
-
-fn open_directory(path: &FilePath) -> Result<LocalFileSystem, object_store::Error> {
-    let directory = LocalFileSystem::new_with_prefix(path)?;
-    Ok(directory.with_fsync(true).with_automatic_cleanup(true))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_omit_the_secrets_of_a_location() {
-        for (location, redacted) in [
-            ("s3://id:hunter2/x@bucket/a", "'s3://***@bucket/a'"),
-            ("ftp://id:hunter2 x@host/a", "'ftp://***@host/a'"),
-            ("ftp://host/a?sig=hunter2", "'ftp://host/a?***'"),
-            ("ftp://id:hunter2@host/a?sig=hunter2", "'ftp://***'"),
-            ("/no/such@directory", "'/no/such@directory'"),
-        ] {
-            let error = Repository::open(location, Key::generate()).unwrap_err();
-            assert!(error.to_string().contains(redacted), "{error}");
-            assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
-        }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
 use quorate_client::{Client, Quorum};
-use quorate_protocol::{CLUSTER_BUCKET, RestorePhase, format_timestamp};
+use quorate_protocol::{CLUSTER_BUCKET, RestorePhase, format_timestamp, shell_word};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::catalog::BackupCatalog;
@@ -136,15 +136,10 @@ impl RestoreSummary {
 #[must_use]
 pub fn bucket_flags(source: &str, name: &str) -> String {
     if source == name {
-        format!("--bucket {}", quote(source))
+        format!("--bucket {}", shell_word(source))
     } else {
-        format!("--bucket {} --as {}", quote(source), quote(name))
+        format!("--bucket {} --as {}", shell_word(source), shell_word(name))
     }
-}
-
-/// Quotes text as one shell word.
-pub(crate) fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// The outcome of restoring one key.

@@ -11,8 +11,11 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_protocol::format_timestamp;
 
+use crate::catalog::BackupCatalog;
 use crate::create::{CreateOptions, CreateSummary, create};
 use crate::error::Error;
+use crate::inventory::Inventory;
+use crate::lineage::HistoryId;
 use crate::manifest::Manifest;
 use crate::position::Position;
 use crate::progress::Progress;
@@ -39,6 +42,9 @@ const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_secs(1_200),
 ];
 
+/// How often a node checks that the retained backups still have their files.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// The maximum number of missing buckets listed in a warning.
 const NAMED_MAX: usize = 5;
 
@@ -58,6 +64,10 @@ pub struct Schedule {
     gone: Option<(String, Duration)>,
     /// The warning from the last prune.
     about_old: Option<String>,
+    /// The numbers and start times of the backups that lack files, oldest first.
+    damaged: Vec<(u64, u64)>,
+    /// The monotonic time at which `damaged` was determined. `None` if that is due.
+    inspected_at: Option<Duration>,
 }
 
 /// The latest backup as of the most recent poll.
@@ -102,6 +112,8 @@ impl Schedule {
             under_way: None,
             gone: None,
             about_old: None,
+            damaged: Vec::new(),
+            inspected_at: None,
         }
     }
 
@@ -137,9 +149,21 @@ impl Schedule {
         // Otherwise, a read-only copy could keep the original from ever making a backup.
         let is_unrecorded =
             latest.is_some_and(|latest| latest.lineage.is_some() && !latest.has_own_receipt());
-        let is_due_now = is_unrecorded && store.is_writable().await;
         let now = repository.shared_clock().elapsed();
         self.observe_latest(repository, position.history.number, latest);
+        if self
+            .inspected_at
+            .is_none_or(|at| now - at >= INSPECTION_INTERVAL)
+        {
+            // A failed inspection must not prevent the next backup, which reports the cause.
+            if let Ok(damaged) = damaged_backups(repository, &position.history).await {
+                self.damaged = damaged;
+            }
+            self.inspected_at = Some(now);
+        }
+        let is_damaged =
+            latest.is_some_and(|latest| self.damaged.contains(&(latest.number, latest.started_ms)));
+        let is_due_now = is_damaged || (is_unrecorded && store.is_writable().await);
         let age = self
             .seen
             .as_ref()
@@ -186,6 +210,10 @@ impl Schedule {
         if let Some(seen) = self.seen.as_mut().filter(|seen| seen.backup == backup) {
             seen.looked_at = now;
             return;
+        }
+        // The node that has made this backup may have pruned the damaged ones.
+        if !self.damaged.is_empty() {
+            self.inspected_at = None;
         }
         let before = self.seen.take();
         let known = before.as_ref().and_then(|before| before.backup);
@@ -274,9 +302,13 @@ impl Schedule {
     /// Returns a warning about problems that do not prevent new backups.
     #[must_use]
     pub fn warning(&self, repository: &Repository) -> Option<String> {
-        let warnings = [self.partial_warning(), self.repository_warning(repository)]
-            .into_iter()
-            .flatten();
+        let warnings = [
+            self.partial_warning(),
+            self.damage_warning(),
+            self.repository_warning(repository),
+        ]
+        .into_iter()
+        .flatten();
         warnings.reduce(|first, second| format!("{first}; {second}"))
     }
 
@@ -294,6 +326,16 @@ impl Schedule {
         Some(format!(
             "latest backup is partial: failed to read {named}{more}; run `quorate backup \
              create` to retry"
+        ))
+    }
+
+    fn damage_warning(&self) -> Option<String> {
+        let (_, started_ms) = self.damaged.last()?;
+        Some(format!(
+            "backups with missing files: {}, the latest from {}; check the storage's lifecycle \
+             rules, and run `quorate backup verify`",
+            self.damaged.len(),
+            format_timestamp(*started_ms)
         ))
     }
 
@@ -318,6 +360,22 @@ impl Schedule {
             _ => self.about_old.clone(),
         }
     }
+}
+
+/// Returns the numbers and start times of the history's backups that lack files, oldest first.
+async fn damaged_backups(
+    repository: &Repository,
+    history: &HistoryId,
+) -> Result<Vec<(u64, u64)>, Error> {
+    let catalog = BackupCatalog::load(repository).await?;
+    let inventory = Inventory::list(repository, Some(history)).await?;
+    let damaged = catalog
+        .all
+        .iter()
+        .filter(|backup| backup.history == *history && !inventory.has_all_files(backup));
+    Ok(damaged
+        .map(|backup| (backup.number, backup.started_ms))
+        .collect())
 }
 
 impl LatestBackup {

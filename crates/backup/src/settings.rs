@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{BucketDescription, PROPERTIES, Quorum, unset_property_text};
+use quorate_protocol::{BucketDescription, PROPERTIES, Quorum, shell_word, unset_property_text};
 use quorate_ring::Layout;
 
 /// Returns the properties of a bucket as a manifest stores them.
@@ -83,7 +83,8 @@ pub(crate) fn overlap_warning(
     Some(format!(
         "warning: quorums no longer overlap in bucket '{name}' (r={r}, w={w}, {total} \
          replicas{condition}), so reads may miss acknowledged writes; run `quorate bucket \
-         {command} {name} --r quorum --w quorum`"
+         {command} {} --r quorum --w quorum`",
+        shell_word(name)
     ))
 }
 

@@ -3,14 +3,14 @@
 use quorate_client::{Client, Error as ClientError, RejectionKind};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketKind, Consistency, Options, Quorum, RestorePhase,
-    RestoreSource, RestoreState, SupersededGenerations, format_timestamp,
+    RestoreSource, RestoreState, SupersededGenerations, format_timestamp, shell_word,
 };
 
 use crate::error::Error;
 use crate::lineage::HistoryId;
 use crate::manifest::{BucketManifest, Manifest};
 use crate::progress::Remarks;
-use crate::restore::{bucket_flags, quote};
+use crate::restore::bucket_flags;
 use crate::retries::RetryState;
 use crate::settings::{overlap_warning, property};
 use crate::write::{PreparedBucket, close_bucket, has_keys, is_linearizable, missing_regions_hint};
@@ -75,9 +75,9 @@ impl BucketRestore<'_> {
         let has_keys = has_keys(self.client, name).await;
         if has_keys.map_err(Error::cluster(format!("failed to list bucket '{name}'")))? {
             return Err(Error::Rejected(format!(
-                "bucket '{name}' is not empty; restore under another name with --bucket '{}' \
+                "bucket '{name}' is not empty; restore under another name with --bucket {} \
                  --as NEW, or bring back deleted keys with --missing-only",
-                self.saved.name
+                shell_word(&self.saved.name)
             )));
         }
         let closed = close_target(self.client, self.saved, &self.existing, self.source()).await?;
@@ -159,8 +159,8 @@ impl BucketRestore<'_> {
         }
         Err(Error::Rejected(format!(
             "kind mismatch for bucket '{name}' (cluster: {kind}, backup: {saved}); restore the \
-             whole bucket with --bucket '{}' --as NEW",
-            self.saved.name
+             whole bucket with --bucket {} --as NEW",
+            shell_word(&self.saved.name)
         )))
     }
 
@@ -239,7 +239,7 @@ pub fn resume_flags(name: &str, source: &RestoreSource) -> String {
     let history = HistoryId::from(source.cluster.clone());
     format!(
         "--cluster {} --history {} --at {} {} --continue",
-        quote(&history.cluster),
+        shell_word(&history.cluster),
         history.number,
         format_timestamp(source.started_ms),
         bucket_flags(&source.bucket, name)
@@ -362,8 +362,9 @@ fn home_remark(
         return Some(mismatch);
     }
     Some(format!(
-        "{mismatch}; to move it, run `quorate keyspace alter {keyspace} --home {wanted}` and \
-         apply the change"
+        "{mismatch}; to move it, run `quorate keyspace alter {} --home {}` and apply the change",
+        shell_word(&keyspace),
+        shell_word(wanted)
     ))
 }
 
@@ -380,7 +381,8 @@ fn check_consistency(existing: &BucketDescription, bucket: &BucketManifest) -> R
     }
     Err(Error::Rejected(format!(
         "consistency mismatch for bucket '{name}' (cluster: {}, backup: {wanted}); drop the \
-         bucket or restore with --bucket '{}' --as NEW",
-        existing.consistency, bucket.name
+         bucket or restore with --bucket {} --as NEW",
+        existing.consistency,
+        shell_word(&bucket.name)
     )))
 }

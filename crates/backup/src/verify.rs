@@ -8,7 +8,7 @@ use crate::manifest::{FileInfo, Manifest};
 use crate::progress::Progress;
 use crate::repository::Repository;
 
-/// A damaged or missing file.
+/// A damaged, missing or archived file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CorruptFile {
     /// The file's path in the repository.
@@ -69,7 +69,9 @@ pub async fn verify(
     for file in files.into_values() {
         match verify_file(repository, file).await {
             Ok(()) => {}
-            Err(Error::Damaged { .. }) => verified.damage.push(CorruptFile::new(file)),
+            Err(Error::Damaged { .. } | Error::Archived { .. }) => {
+                verified.damage.push(CorruptFile::new(file))
+            }
             Err(error) => return Err(error),
         }
         verified.files += 1;

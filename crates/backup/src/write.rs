@@ -8,7 +8,7 @@ use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, Change, Consistency, ExpirySpec, KeyContent,
     KeyResponse, KeyWrite, LiveValue, NewValue, Options, PropertyChanges, Quorum, Rejection,
-    Request, Response, RestoreSource, Value, Write, decode_value, encode_value,
+    Request, Response, RestoreSource, Value, Write, decode_value, encode_value, shell_word,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -356,11 +356,12 @@ fn create_action(changes: PropertyChanges) -> BucketAction {
 #[must_use]
 pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> String {
     let keyspace_flag = property(properties, "keyspace").map_or(String::new(), |keyspace| {
-        format!(" --keyspace '{keyspace}'")
+        format!(" --keyspace {}", shell_word(keyspace))
     });
     format!(
         "Add a node in one of the bucket's regions, or allow other regions with `quorate bucket \
-         create {name} --regions REGIONS{keyspace_flag}{}`",
+         create {} --regions REGIONS{keyspace_flag}{}`",
+        shell_word(name),
         required_flags(properties)
     )
 }
@@ -372,7 +373,7 @@ fn required_flags(properties: &[(String, String)]) -> String {
     properties
         .iter()
         .filter(|(name, _)| names.contains(&name.as_str()))
-        .map(|(name, text)| format!(" --{} '{text}'", name.replace('_', "-")))
+        .map(|(name, text)| format!(" --{} {}", name.replace('_', "-"), shell_word(text)))
         .collect()
 }
 
@@ -388,7 +389,8 @@ fn with_keyspace_hint(error: Error, name: &str, properties: &[(String, String)])
     let regions = property(properties, "regions").unwrap_or("all regions");
     internal::invalid_request(format!(
         "failed to create bucket '{name}' in its original keyspace '{keyspace}' ({regions}): \
-         {reason}; create it first with `quorate bucket create {name} --keyspace KEYSPACE{}`",
+         {reason}; create it first with `quorate bucket create {} --keyspace KEYSPACE{}`",
+        shell_word(name),
         required_flags(properties)
     ))
 }

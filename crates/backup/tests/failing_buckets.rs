@@ -502,7 +502,7 @@ async fn retry_hints_keep_the_new_name() {
     for failing in [without(&client, &["copy"]), dropped] {
         let restored = to.restore_with(&failing, &backup, &options).await;
         let hint = &restored.left_out["a"];
-        assert!(hint.contains("--bucket 'a' --as 'copy'"), "{hint}");
+        assert!(hint.contains("--bucket a --as copy"), "{hint}");
     }
 }
 

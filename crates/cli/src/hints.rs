@@ -3,7 +3,7 @@
 use quorate_client::Error;
 use quorate_protocol::{
     BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource,
-    QuorumFailureCause, Rejection,
+    QuorumFailureCause, Rejection, shell_word,
 };
 
 /// The hint for a request that failed to reach its quorum.
@@ -33,7 +33,7 @@ fn rejection_hint(rejection: &Rejection) -> Option<String> {
             "read the key and write a merged value with `quorate put --context`".to_owned()
         }
         Rejection::NotFound(MissingResource::Bucket(name, _)) => {
-            format!("run `quorate bucket create {name}`")
+            format!("run `quorate bucket create {}`", shell_word(name))
         }
         Rejection::NotFound(MissingResource::Keyspace(_)) => {
             "see `quorate keyspace list`".to_owned()
@@ -52,7 +52,10 @@ fn mismatch_hint(mismatch: &BucketMismatch) -> String {
         BucketRequirement::Locks => "--consistency linearizable".to_owned(),
     };
     match (mismatch.actual, mismatch.required) {
-        (None, _) => format!("run `quorate bucket create {} {flag}`", mismatch.bucket),
+        (None, _) => format!(
+            "run `quorate bucket create {} {flag}`",
+            shell_word(&mismatch.bucket)
+        ),
         (Some(BucketKind::MultiValue | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
             format!("create another bucket with `quorate bucket create NAME {flag}`")
         }
@@ -65,7 +68,8 @@ fn blocker_hint(blocker: &ChangeBlocker) -> String {
     let hint = match blocker {
         ChangeBlocker::InheritedReplication(keyspace) => {
             return format!(
-                "run `quorate keyspace alter {keyspace}` (affects all buckets in the keyspace)"
+                "run `quorate keyspace alter {}` (affects all buckets in the keyspace)",
+                shell_word(keyspace)
             );
         }
         ChangeBlocker::StaleLayout => "run `quorate cluster plan` again",

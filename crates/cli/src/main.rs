@@ -11,6 +11,7 @@ mod explain;
 mod failure;
 mod feed;
 mod hints;
+mod input;
 mod lines;
 mod logging;
 mod ndjson;
@@ -192,6 +193,7 @@ impl Command {
 fn run() -> Result<(), Failure> {
     let matches = Cli::command().try_get_matches().unwrap_or_else(|error| {
         let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+        let error = suggestions::reject_accidental_help(error, &arguments);
         suggestions::add_suggestions(error, &Cli::command(), &arguments).exit()
     });
     applicability::check(&matches)?;

@@ -323,7 +323,7 @@ fn property_from_json(json: Json) -> String {
     }
 }
 
-fn describe_json_error(error: &serde_json::Error) -> String {
+pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
     // The input is always a single line, so only the column is useful.
     let position = format!(" at line {} column {}", error.line(), error.column());
     let text = error.to_string();

@@ -10,7 +10,8 @@ use std::io::{self, IsTerminal, Write};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{CellAlignment, ContentArrangement, presets};
-use quorate_protocol::Value;
+pub(crate) use quorate_protocol::escape;
+use quorate_protocol::{Value, escape_lines, is_unsafe_char};
 use quorate_report::Warning;
 use quorate_server::LogQueue;
 use serde::Serialize;
@@ -73,70 +74,16 @@ pub(crate) fn value(data: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Whether a character can control a terminal, end a line, or change the order of the characters
-/// around it.
-fn is_unsafe(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-/// Escapes unsafe characters and line breaks, as in JSON: `\n`, `\u001b`. A JSON document stays
-/// valid and keeps its meaning.
-pub(crate) fn escape(text: &str) -> Cow<'_, str> {
-    escape_except(text, &[])
-}
-
-/// Escapes unsafe characters, but keeps line breaks and tabs.
-fn escape_lines(text: &str) -> Cow<'_, str> {
-    escape_except(text, &['\n', '\t'])
-}
-
-fn escape_except<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
-    let is_escaped = |c: char| is_unsafe(c) && !kept.contains(&c);
-    if !text.contains(is_escaped) {
-        return text.into();
-    }
-    let mut escaped = String::with_capacity(text.len() + 16);
-    for c in text.chars() {
-        match c {
-            c if !is_escaped(c) => escaped.push(c),
-            '\n' => escaped.push_str("\\n"),
-            // All unsafe characters fit in four hex digits.
-            c => escaped.push_str(&format!("\\u{:04x}", u32::from(c))),
-        }
-    }
-    escaped.into()
-}
-
 /// Formats a key or set element as one unambiguous line: verbatim, or as a JSON string if it
 /// contains unsafe characters or starts with a quotation mark.
 pub(crate) fn quoted(text: &str) -> Cow<'_, str> {
-    if text.starts_with('"') || text.contains(is_unsafe) {
+    if text.starts_with('"') || text.contains(is_unsafe_char) {
         escape(&serde_json::Value::from(text).to_string())
             .into_owned()
             .into()
     } else {
         text.into()
     }
-}
-
-/// Quotes text as a single shell word, for commands that the user may copy and paste.
-pub(crate) fn shell_word(text: &str) -> String {
-    if !text.contains(is_unsafe) {
-        return format!("'{}'", text.replace('\'', r"'\''"));
-    }
-    let mut word = "$'".to_owned();
-    for c in text.chars() {
-        match c {
-            '\'' | '\\' => word.extend(['\\', c]),
-            c if is_unsafe(c) => {
-                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                    word.push_str(&format!("\\{byte:03o}"));
-                }
-            }
-            c => word.push(c),
-        }
-    }
-    word + "'"
 }
 
 /// Returns the terminal width in columns, or `None` if standard output is not a terminal.
@@ -244,18 +191,6 @@ mod tests {
         ] {
             assert_eq!(quoted(key), line);
             assert_eq!(serde_json::from_str::<String>(line).unwrap(), key);
-        }
-    }
-
-    #[test]
-    fn shell_words_round_trip_through_bash() {
-        for text in ["a b", "it's $HOME", "a\n'\\\x1b[2J\u{202e}ü1"] {
-            let echo = format!("printf %s {}", shell_word(text));
-            let printed = std::process::Command::new("bash")
-                .args(["-c", &echo])
-                .output()
-                .unwrap();
-            assert_eq!(String::from_utf8(printed.stdout).unwrap(), text, "{echo}");
         }
     }
 }

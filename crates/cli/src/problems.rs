@@ -59,6 +59,13 @@ impl ErrorReport {
         self.skipped.values().sum()
     }
 
+    /// Whether a regular file was skipped.
+    pub(crate) fn has_skipped_data(&self) -> bool {
+        self.skipped
+            .keys()
+            .any(|reason| !matches!(reason, SkipReason::Symlink | SkipReason::NotAFile))
+    }
+
     pub(crate) fn failed(&self) -> u64 {
         self.failed
     }

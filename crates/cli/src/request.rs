@@ -7,6 +7,7 @@ use clap::Args;
 use quorate_client::{Bucket, Error, ExplainOutput, ExplainRequest};
 use quorate_protocol::{
     BucketAction, BucketKind, BucketRequirement, Explanation, Options, Rejection, TIMEOUT_DEFAULT,
+    escape,
 };
 
 use crate::explain;
@@ -115,7 +116,8 @@ impl KeyArgs {
     pub(crate) fn key_not_found(&self) -> Failure {
         Failure::NotFound(format!(
             "key '{}' not found in bucket '{}'",
-            self.key, self.bucket
+            escape(&self.key),
+            escape(&self.bucket)
         ))
     }
 }

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+use quorate_protocol::escape;
 
 /// For each command, the synonyms that users of other databases may try. `*` matches any word that
 /// is not a typo of an existing command.
@@ -85,6 +86,30 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ),
     ("--version", &["version"]),
 ];
+
+/// Turns the help or version into a usage error if the user has not asked for it. The parser reads
+/// a key such as `-h7Qz` as `-h` and further flags.
+pub(crate) fn reject_accidental_help(error: Error, arguments: &[OsString]) -> Error {
+    let (short, long) = match error.kind() {
+        ErrorKind::DisplayHelp => ("-h", "--help"),
+        ErrorKind::DisplayVersion => ("-V", "--version"),
+        _ => return error,
+    };
+    let mut options = arguments
+        .iter()
+        .map(|argument| argument.to_string_lossy())
+        .filter(|argument| argument.starts_with(short) || argument == long);
+    match options.next() {
+        Some(option) if option != short && option != long => {
+            let message = format!(
+                "unexpected argument '{}'; to pass it as a value, put -- before it\n",
+                escape(&option)
+            );
+            Error::raw(ErrorKind::UnknownArgument, message)
+        }
+        _ => error,
+    }
+}
 
 /// Replaces the suggestions of an unknown-subcommand error. Other errors pass unchanged.
 pub(crate) fn add_suggestions(mut error: Error, root: &Command, arguments: &[OsString]) -> Error {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_protocol::read_text;
 use quorate_transport::{CredentialsError, PemText};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -257,7 +258,7 @@ impl ClientConfig {
     /// Any [`ConfigError`], naming the file.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+        let text = read_text(path).map_err(|source| ConfigError::Read {
             path: path.to_owned(),
             source,
         })?;

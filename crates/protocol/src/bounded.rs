@@ -9,6 +9,10 @@
 use crate::listing::LIST_VALUE_BYTES_MAX;
 use crate::request::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
+/// The largest `value_bytes_max` that may be configured. Several such values must fit into a
+/// connection's send queue.
+pub const VALUE_BYTES_CEILING: usize = 64 << 20;
+
 /// The maximum number of MessagePack values in a client's request. Each number, string, list and
 /// list element counts once. A [`Write`](crate::Write) of a thousand keys takes half of this
 /// number, and so does a layout of [`MAX_NODES`](quorate_ring::MAX_NODES) nodes.

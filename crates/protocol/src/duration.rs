@@ -1,7 +1,7 @@
 //! The text format of durations, in configuration files, requests and messages.
 //!
 //! The parser is our own, because it must accept the durations in all existing configurations.
-//! Date and time libraries reject some of them, such as `1.5d`, `30m 1h` and `1M`.
+//! Date and time libraries reject some of them, such as `1.5d`, `30m 1h` and `1month`.
 
 use std::time::Duration;
 
@@ -31,6 +31,9 @@ pub enum DurationError {
     /// A number is followed by this word, which is not a unit.
     #[error("unknown unit '{0}'")]
     UnknownUnit(String),
+    /// The unit is `M`, which people use for both minutes and months.
+    #[error("ambiguous unit 'M': write m for minutes, or months")]
+    AmbiguousUnit,
     /// The duration exceeds [`Duration::MAX`], or is not a whole number of nanoseconds.
     #[error("too large, or more precise than a nanosecond")]
     OutOfRange,
@@ -49,7 +52,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
 }
 
 /// Parses a sum of decimal numbers with units, such as `250ms`, `1h30m` or `1.5 days`. Only `0`
-/// needs no unit. A month (`M`) has 30.44 days, and a year 365.25.
+/// needs no unit. A month has 30.44 days, and a year 365.25.
 ///
 /// # Errors
 /// [`DurationError`], for the first invalid term.
@@ -113,8 +116,9 @@ fn unit_ns(unit: &str) -> Result<u128, DurationError> {
         "h" | "hr" | "hrs" | "hour" | "hours" => 3_600 * SECOND_NS,
         "d" | "day" | "days" => DAY_NS,
         "w" | "wk" | "wks" | "week" | "weeks" => 7 * DAY_NS,
-        "M" | "month" | "months" => 3_044 * DAY_NS / 100,
+        "month" | "months" => 3_044 * DAY_NS / 100,
         "y" | "yr" | "yrs" | "year" | "years" => 36_525 * DAY_NS / 100,
+        "M" => return Err(DurationError::AmbiguousUnit),
         "" => return Err(DurationError::MissingUnit),
         _ => return Err(DurationError::UnknownUnit(unit.to_owned())),
     })
@@ -187,7 +191,7 @@ mod tests {
             ("h hr hrs hour hours", Duration::from_secs(3_600)),
             ("d day days", Duration::from_secs(86_400)),
             ("w wk wks week weeks", Duration::from_secs(604_800)),
-            ("M month months", Duration::from_secs(2_630_016)),
+            ("month months", Duration::from_secs(2_630_016)),
             ("y yr yrs year years", Duration::from_secs(31_557_600)),
         ] {
             for unit in units.split(' ') {
@@ -213,6 +217,7 @@ mod tests {
             ("60", MissingUnit),
             ("1h30", MissingUnit),
             ("1H", UnknownUnit("H".to_owned())),
+            ("10M", AmbiguousUnit),
             ("0.5ns", OutOfRange),
             ("18446744073709551616s", OutOfRange),
             ("18446744073709551615s 1000000000ns", OutOfRange),

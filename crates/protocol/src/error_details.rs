@@ -1,5 +1,6 @@
 //! Structured details of rejected requests, from which each interface builds its own hint.
 
+use crate::quoting::escape;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,7 @@ impl fmt::Display for MissingResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Bucket(name, cause) => {
+                let name = escape(name);
                 let cause = match cause {
                     MissingBucketCause::Dropped => "was dropped",
                     MissingBucketCause::NotCreated => {
@@ -60,9 +62,9 @@ impl fmt::Display for MissingResource {
                 };
                 write!(f, "bucket not found: '{name}' {cause}")
             }
-            Self::UnknownBucket(name) => write!(f, "bucket not found: '{name}'"),
-            Self::Keyspace(name) => write!(f, "keyspace not found: '{name}'"),
-            Self::Generation(name) => write!(f, "bucket generation not found: '{name}'"),
+            Self::UnknownBucket(name) => write!(f, "bucket not found: '{}'", escape(name)),
+            Self::Keyspace(name) => write!(f, "keyspace not found: '{}'", escape(name)),
+            Self::Generation(name) => write!(f, "bucket generation not found: '{}'", escape(name)),
             Self::Other(message) => f.write_str(message),
         }
     }
@@ -93,7 +95,7 @@ pub enum BucketRequirement {
 impl fmt::Display for BucketMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use BucketRequirement::{Kind, Locks};
-        let bucket = &self.bucket;
+        let bucket = escape(&self.bucket);
         match (self.actual, self.required) {
             (None, Kind(kind)) => write!(
                 f,

@@ -46,6 +46,7 @@ mod ownership;
 mod principal;
 mod quorum;
 mod quorum_timeout;
+mod quoting;
 mod redis_traffic;
 mod regions;
 mod repair;
@@ -53,6 +54,7 @@ mod request;
 mod response;
 mod retry;
 mod revocations;
+mod text;
 mod timestamp;
 mod top;
 mod trace;
@@ -62,7 +64,8 @@ mod write;
 pub use addresses::{AddressChange, AddressClaim, AddressMessage, AddressStatus};
 pub use backoff::Backoff;
 pub use bounded::{
-    REQUEST_VALUES_MAX, peer_frame_bytes_max, record_bytes_max, request_bytes_max, value_bytes_max,
+    REQUEST_VALUES_MAX, VALUE_BYTES_CEILING, peer_frame_bytes_max, record_bytes_max,
+    request_bytes_max, value_bytes_max,
 };
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
@@ -144,6 +147,7 @@ pub use ownership::{OwnershipClaim, OwnershipId, PermissionToken};
 pub use principal::Principal;
 pub use quorum::{QUORUM_COUNT_MAX, Quorum};
 pub use quorum_timeout::{QuorumFailureCause, QuorumTimeout, outcome_text};
+pub use quoting::{escape, escape_lines, is_unsafe_char, shell_word, shell_words};
 pub use redis_traffic::{RedisRejection, RedisTraffic};
 pub use regions::{BacklogTrend, RegionLink, RegionReplicas};
 pub use repair::{
@@ -159,6 +163,7 @@ pub use response::{
     SessionResponse,
 };
 pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
+pub use text::{TextReader, decode_text, read_text};
 pub use timestamp::{format_timestamp, format_timestamp_s, parse_timestamp};
 pub use top::{
     RequestCounts, TOP_DURATION_MAX, TOP_ENTRIES_MAX, TopBucket, TopCredential, TopKey, TopRequest,

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayoutRequest, BootstrapRates, ClusterStatus, NodeLayoutStatus};
+use quorate_protocol::{
+    ApplyLayoutRequest, BootstrapRates, ClusterStatus, NodeLayoutStatus, shell_word,
+};
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
@@ -186,7 +188,8 @@ pub fn apply_staged(
 }
 
 fn invalid_change(name: &str, reason: &str) -> String {
-    format!("invalid staged change for {name}: {reason}; run `quorate cluster revert {name}`")
+    let word = shell_word(name);
+    format!("invalid staged change for {name}: {reason}; run `quorate cluster revert {word}`")
 }
 
 /// The staged changes, and how much data they would move.

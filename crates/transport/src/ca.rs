@@ -16,7 +16,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::parse_duration_with_units;
+use quorate_protocol::{parse_duration_with_units, read_text};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -588,7 +588,7 @@ fn unusable_file_error(path: &Path, reason: impl Into<String>) -> CaError {
 }
 
 fn read(path: &Path) -> Result<String, CaError> {
-    fs::read_to_string(path).map_err(|source| match source.kind() {
+    read_text(path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound => CaError::Missing(path.to_owned()),
         _ => CaError::Io {
             action: "read",

@@ -11,6 +11,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_protocol::read_text;
 use quorate_transport::{
     CertificateAuthority, Credentials, CredentialsError, PeerName, PemText, PendingKey,
 };
@@ -81,7 +82,7 @@ impl CertificatePaths {
 
     /// Reads the private key.
     pub(crate) fn read_key(&self) -> Result<String, String> {
-        fs::read_to_string(&self.key)
+        read_text(&self.key)
             .map_err(|error| format!("failed to read {}: {error}", self.key.display()))
     }
 
@@ -131,7 +132,7 @@ impl CertificatePaths {
     }
 
     fn add_key(&self, key: &str) -> io::Result<()> {
-        let old = fs::read_to_string(&self.key)?;
+        let old = read_text(&self.key)?;
         // The key is already present if an earlier attempt failed after this step.
         if old.contains(key) {
             return Ok(());

@@ -55,7 +55,7 @@ async fn a_bucket_stays_closed_until_its_restore_is_resumed() {
         .await
         .unwrap();
     assert!(
-        repeated.left_out["b"].ends_with("--bucket 'b' --continue"),
+        repeated.left_out["b"].ends_with("--bucket b --continue"),
         "{repeated:?}"
     );
 

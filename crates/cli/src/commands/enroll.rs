@@ -3,6 +3,7 @@
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
+use quorate_protocol::shell_word;
 use quorate_server::{EnrollOptions, Membership};
 
 use super::cluster::bare_machine_name;
@@ -118,8 +119,8 @@ fn print_enrollment(name: &str, config: &Path, description: &Path) -> Result<(),
     output::remark(&format!(
         "\nStart it with: quorate server --config {}\nThen stage the join with: quorate cluster \
          join {}",
-        config.display(),
-        description.display()
+        shell_word(&config.to_string_lossy()),
+        shell_word(&description.to_string_lossy())
     ));
     Ok(())
 }

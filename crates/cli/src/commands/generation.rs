@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_access::CredentialKind;
 use quorate_client::{Client, ClientConfig};
-use quorate_protocol::{CA_CLIENT_NAME, NodeLayoutStatus, Revocations};
+use quorate_protocol::{CA_CLIENT_NAME, NodeLayoutStatus, Revocations, shell_word};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_trust::{CertificateAuthority, Identity};
 
@@ -138,9 +138,10 @@ pub(crate) async fn check_can_join(
     // certificate.
     if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
         return Err(Failure::new(format!(
-            "{0} was removed or revoked and requires a new certificate; run `quorate \
-             certificates issue {0} DIR` and start the node with the new files",
-            node.name
+            "{} was removed or revoked and requires a new certificate; run `quorate \
+             certificates issue {} DIR` and start the node with the new files",
+            node.name,
+            shell_word(&node.name)
         )));
     }
     Ok(())

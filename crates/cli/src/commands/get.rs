@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_client::{Context, CrdtValue, GetRequest, Object};
-use quorate_protocol::{Explanation, LiveValue, format_timestamp};
+use quorate_protocol::{Explanation, LiveValue, format_timestamp, shell_word};
 use serde::Serialize;
 
 use crate::commands::crdt;
@@ -135,8 +135,8 @@ impl GetArgs {
              \x20 quorate put {} {} VALUE --context {context}",
             siblings.len(),
             table.trim_fmt(),
-            output::shell_word(&self.at.bucket),
-            output::shell_word(&self.at.key)
+            shell_word(&self.at.bucket),
+            shell_word(&self.at.key)
         ))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::{HostCapacity, NodeLayoutStatus};
+use quorate_protocol::{HostCapacity, NodeLayoutStatus, shell_words};
 use quorate_ring::NodeId;
 use quorate_server::config::parse_size;
 use quorate_server::{GrowOptions, GrowReport, Membership};
@@ -154,7 +154,7 @@ fn print_report(report: &GrowReport) -> Result<(), Failure> {
          2. Restart one machine at a time. Before each, wait for: quorate status --check-restart\n\
          3. Stage all joins, then plan and apply them as one change:\n   \
          quorate cluster join {}",
-        join_files.join(" ")
+        shell_words(&join_files)
     ));
     Ok(())
 }

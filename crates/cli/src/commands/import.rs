@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use quorate_backup::RetryState;
 use quorate_client::{Client, Error, RejectionKind};
-use quorate_protocol::{Options, VALUE_BYTES_MAX};
+use quorate_protocol::{Options, Value};
 use serde_json::json;
 
 use crate::commands::import_guard::OverwriteGuard;
@@ -21,10 +21,14 @@ use crate::problems::ErrorReport;
 use crate::runtime;
 use crate::tree::{SkipReason, SourceDirectory};
 
-/// Import data from an export, a directory or a Redis server
+/// Import data from CSV, JSON, DynamoDB, an export, a directory or a Redis server
 ///
-/// Reads JSON Lines in the `quorate export` format from FILE or standard input. Each line has
-/// "bucket" and "key". A plain value has "value" or "value_base64", and optionally "content_type",
+/// With --bucket and --key, reads CSV, JSON Lines, a JSON array or DynamoDB's JSON export from FILE
+/// or standard input, which may be gzipped. Each record becomes a JSON value. Nothing is written if
+/// a record is invalid or repeats a key.
+///
+/// Without --key, reads JSON Lines in the `quorate export` format. Each line has "bucket" and
+/// "key". A plain value has "value" or "value_base64", and optionally "content_type",
 /// "meta" and "expires". Siblings are listed in "siblings". A counter, set or map has "type" and
 /// "value". A line with "bucket" and "properties" creates the bucket if it does not exist. An
 /// existing bucket keeps its properties and keyspace: to move data to another keyspace, create a
@@ -34,8 +38,8 @@ use crate::tree::{SkipReason, SourceDirectory};
 /// only if it differs. To resume an interrupted import, rerun it with --overwrite.
 ///
 /// With --dir, each file in the directory becomes a key of BUCKET. The key is the path relative to
-/// the directory, with '/' as the separator. Symbolic links, non-UTF-8 names, and files that exceed
-/// the value or key size limit are skipped and reported.
+/// the directory, with '/' as the separator. Symbolic links and special files are skipped and
+/// reported. So are non-UTF-8 names and oversized files, which result in exit code 1.
 ///
 /// With --from, copies all databases from a running Redis or Valkey server, including TTLs.
 /// Database 3 maps to the bucket redis-3. Each key is imported atomically. Incompatible keys are
@@ -52,13 +56,9 @@ pub(crate) struct ImportArgs {
         long = "dir",
         value_name = "[NAME=]PATH",
         requires = "from",
-        conflicts_with_all = ["bucket", "skip_invalid"]
+        conflicts_with_all = ["bucket", "key", "format", "check", "skip_invalid"]
     )]
     dirs: Vec<SourceDirectory>,
-
-    /// Maximum value size for --dir and --from, in bytes; should match the nodes' value_bytes_max
-    #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX as u64)]
-    value_bytes_max: u64,
 
     #[command(flatten)]
     lines: LineImportArgs,
@@ -96,17 +96,9 @@ impl ImportArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let options = self.write.into_options(Options::default());
         if self.redis.url.is_some() {
-            let bytes_max = usize::try_from(self.value_bytes_max).unwrap_or(usize::MAX);
             let redis = self.redis;
             let timeout = self.timeout.timeout;
-            return redis.run(
-                self.lines.overwrite,
-                bytes_max,
-                options,
-                timeout,
-                &self.cluster,
-                format,
-            );
+            return redis.run(&self.lines, options, timeout, &self.cluster, format);
         }
         // Reject URLs early: the "file not found" error would print any password in them.
         if self.from.as_ref().is_some_and(|from| from.contains("://")) {
@@ -148,7 +140,8 @@ impl ImportArgs {
                 FileOutcome::TooLarge(path) => problems.skip(&path, SkipReason::ValueTooLarge),
                 FileOutcome::Failed(key, error) => problems.fail(&key, &error_message(&error)),
             };
-            feed::process_files(self.dirs, self.value_bytes_max, &mut problems, work, done).await
+            let bytes_max = self.lines.value_bytes_max as u64;
+            feed::process_files(self.dirs, bytes_max, &mut problems, work, done).await
         })?;
         let seconds = started.elapsed().as_secs_f64();
         let ImportStats {
@@ -178,7 +171,7 @@ impl ImportArgs {
                 ))?;
             }
         }
-        Failure::reported_unless(problems.failed() == 0)
+        Failure::reported_unless(problems.failed() == 0 && !problems.has_skipped_data())
     }
 }
 
@@ -191,9 +184,13 @@ async fn store_file(
     timeout: TimeoutArgs,
 ) -> FileOutcome {
     let size = item.data.len() as u64;
+    let value = Value {
+        content_type: content_type::guess(&item.key).map(str::to_owned),
+        ..Value::new(item.data)
+    };
     let mut retries = RetryState::default();
     loop {
-        match store_file_if_changed(&client, &bucket, &item, options, timeout).await {
+        match put_if_changed(&client, &bucket, &item.key, &value, options, timeout).await {
             Ok(true) => return FileOutcome::Stored(size),
             Ok(false) => return FileOutcome::Unchanged(size),
             Err(error) => {
@@ -208,26 +205,22 @@ async fn store_file(
     }
 }
 
-/// Makes one attempt to store a file. Returns `false` if the key already had exactly this value.
-/// Siblings are replaced with a single value, even if they all equal the file.
-async fn store_file_if_changed(
+/// Makes one attempt to store a value, with the TTL of its bucket. Returns `false` if the key already
+/// had this value. Siblings are replaced, even if they all equal it.
+pub(crate) async fn put_if_changed(
     client: &Client,
     bucket: &str,
-    item: &LoadedFile,
+    key: &str,
+    value: &Value,
     options: Options,
     TimeoutArgs { timeout }: TimeoutArgs,
 ) -> Result<bool, Error> {
-    let content_type = content_type::guess(&item.key);
-    let fetched = client
-        .bucket(bucket)
-        .get(&item.key)
-        .timeout(timeout)
-        .await?;
+    let fetched = client.bucket(bucket).get(key).timeout(timeout).await?;
     let is_unchanged = fetched
         .as_ref()
         .is_some_and(|fetched| match &fetched.siblings[..] {
             [only] => {
-                only.value.data == item.data && only.value.content_type.as_deref() == content_type
+                only.value.data == value.data && only.value.content_type == value.content_type
             }
             _ => false,
         });
@@ -236,12 +229,12 @@ async fn store_file_if_changed(
     }
     let mut put = client
         .bucket(bucket)
-        .put(&item.key, item.data.clone())
+        .put(key, value.data.clone())
         .options(options)
         .timeout(timeout)
         // Make the put conditional, so that concurrent imports do not create identical siblings.
         .if_unchanged(fetched.map(|fetched| fetched.context));
-    if let Some(content_type) = content_type {
+    if let Some(content_type) = &value.content_type {
         put = put.content_type(content_type);
     }
     put.await?;

@@ -1,9 +1,7 @@
-//! `quorate import` for NDJSON.
+//! `quorate import` for a file: an export, or records in CSV or JSON.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, IsTerminal, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::StreamExt as _;
@@ -13,14 +11,18 @@ use quorate_backup::{
 };
 use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
-use quorate_protocol::{Options, Quorum, Rejection};
+use quorate_protocol::{Options, Quorum, Rejection, VALUE_BYTES_MAX};
 use serde_json::json;
 
+use crate::commands::import::put_if_changed;
+use crate::commands::import_check;
 use crate::commands::import_guard::OverwriteGuard;
 use crate::failure::Failure;
 use crate::hints::error_message;
-use crate::lines::{self, Line, ReadError};
-use crate::ndjson::{Entry, LINE_BYTES_MAX, RecordPayload};
+use crate::input::{
+    self, Batches, InputFile, Item, KeyTemplate, Position, RecordFormat, RecordSchema, Schema,
+};
+use crate::ndjson::{Entry, RecordPayload};
 use crate::options::{ClusterArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
@@ -34,15 +36,33 @@ pub(crate) const IN_FLIGHT_MAX: usize = 64;
 /// alone.
 const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
-/// How many skipped lines are reported individually.
-const REPORTED_MAX: u64 = 20;
+/// How many invalid lines an import reports individually.
+pub(crate) const REPORTED_MAX: u64 = 20;
 
-/// Options for importing JSON Lines. `--overwrite` also applies to the other sources.
+/// Options for importing a file. Some also apply to the other sources.
 #[derive(clap::Args)]
 pub(crate) struct LineImportArgs {
     /// Target bucket; overrides the bucket in each line
     #[arg(long)]
     bucket: Option<String>,
+
+    /// Import CSV or JSON records, with keys from this template, such as '{tenant}/{id}'
+    #[arg(long, value_name = "TEMPLATE", requires = "bucket")]
+    key: Option<KeyTemplate>,
+
+    /// Format of the records [default: detected from the content]
+    #[arg(long, value_enum, requires = "key")]
+    format: Option<RecordFormat>,
+
+    /// Dry run without a cluster: show the first keys and all problems of a file, or the
+    /// incompatible keys and commands of a Redis server
+    #[arg(long, conflicts_with_all = ["overwrite", "skip_invalid"])]
+    pub(crate) check: bool,
+
+    /// Maximum value size for --key, --dir and --from, in bytes; should match the nodes'
+    /// value_bytes_max
+    #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX)]
+    pub(crate) value_bytes_max: usize,
 
     /// Skip and report lines that cannot be stored, instead of stopping at the first one
     #[arg(long)]
@@ -51,6 +71,29 @@ pub(crate) struct LineImportArgs {
     /// Allow non-empty buckets, and replace the keys that differ
     #[arg(long)]
     pub(crate) overwrite: bool,
+}
+
+impl LineImportArgs {
+    fn schema(&self) -> Schema {
+        match (self.bucket.clone(), self.key.clone()) {
+            (Some(bucket), Some(key)) => Schema::Records(RecordSchema {
+                bucket,
+                key,
+                format: self.format,
+                value_bytes_max: self.value_bytes_max,
+            }),
+            (bucket, _) => Schema::Export(bucket),
+        }
+    }
+}
+
+/// A valid line or record.
+struct Line {
+    position: Position,
+    /// The size in the input, in bytes.
+    size: usize,
+    /// Whether the value is a record, to which the TTL of its bucket applies.
+    is_record: bool,
 }
 
 /// The totals reported in the import summary.
@@ -79,7 +122,7 @@ enum LineOutcome {
 /// The outcome of a line, with the details needed to report it.
 struct LineImportResult {
     bucket_and_key: (String, String),
-    number: u64,
+    position: Position,
     size: usize,
     outcome: LineOutcome,
 }
@@ -94,14 +137,25 @@ pub(crate) fn run(
     format: Format,
 ) -> Result<(), Failure> {
     let started = Instant::now();
-    let (source, length) = open_input(file.as_deref())?;
+    let mut file = InputFile::open(file.as_deref())?;
+    let schema = lines.schema();
+    if lines.check {
+        return runtime::block_on(import_check::report(&file, &schema, format));
+    }
     let mut counts = ImportStats::default();
     let ended = runtime::block_on(async {
         let client = cluster.connect().await?;
-        let mut progress = RunProgress::start("keys", None, length);
+        let (total, length) = if lines.key.is_some() {
+            file = file.into_repeatable()?;
+            let keys = import_check::count_keys(&file, &schema, lines.skip_invalid).await?;
+            (Some(keys), None)
+        } else {
+            (None, file.length)
+        };
+        let mut progress = RunProgress::start("keys", total, length);
         let ended = store_all(
             &client,
-            lines::read(source, LINE_BYTES_MAX),
+            input::read(&file, &schema),
             &lines,
             options,
             timeout,
@@ -144,35 +198,16 @@ pub(crate) fn run(
             stored + unchanged,
             human_bytes(bytes),
         )),
+    }?;
+    if bad > 0 && stored + unchanged + expired == 0 {
+        return Err(Failure::new("nothing was imported: all keys were skipped"));
     }
-}
-
-/// Opens the input file or standard input. Also returns its length, if known.
-fn open_input(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
-    let Some(path) = file else {
-        let stdin = io::stdin();
-        if stdin.is_terminal() {
-            output::remark("reading lines from the terminal; press Ctrl-D to finish");
-        }
-        return Ok((Box::new(stdin), None));
-    };
-    let to_failure = |error: io::Error| Failure::io(format!("read {}", path.display()), &error);
-    let file = File::open(path).map_err(to_failure)?;
-    let metadata = file.metadata().map_err(to_failure)?;
-    if metadata.is_dir() {
-        return Err(Failure::new(format!(
-            "{path} is a directory; use `quorate import --dir {path} BUCKET`",
-            path = path.display()
-        )));
-    }
-    // Report a length only for regular files, because a pipe has none.
-    let length = metadata.is_file().then_some(metadata.len());
-    Ok((Box::new(file), length))
+    Ok(())
 }
 
 async fn store_all(
     client: &Client,
-    mut batches: tokio::sync::mpsc::Receiver<lines::LineBatch>,
+    mut batches: Batches,
     lines: &LineImportArgs,
     options: Options,
     timeout: TimeoutArgs,
@@ -180,7 +215,7 @@ async fn store_all(
     counts: &mut ImportStats,
 ) -> Result<(), String> {
     let mut guard = OverwriteGuard::new(lines.overwrite);
-    let mut waiting = Vec::<Line>::new().into_iter();
+    let mut waiting = Vec::<Item>::new().into_iter();
     let mut storing = FuturesOrdered::new();
     // The keys with a write in flight. Two lines for the same key must not be stored concurrently,
     // because their values would become siblings.
@@ -201,15 +236,28 @@ async fn store_all(
         // Start requests up to the in-flight limits.
         while input_error.is_none() && store_error.is_none() {
             if next.is_none() {
-                let Some(line) = waiting.next() else {
+                let Some(Item {
+                    position,
+                    size,
+                    entry,
+                }) = waiting.next()
+                else {
                     break;
                 };
-                match Entry::parse(&line.text, lines.bucket.as_deref()) {
-                    Ok(entry) => next = Some((line, entry)),
-                    Err(reason) if lines.skip_invalid => {
-                        report_skipped(counts, line.number, &reason)
+                let is_record = lines.key.is_some();
+                match entry {
+                    Ok(entry) => {
+                        next = Some((
+                            Line {
+                                position,
+                                size,
+                                is_record,
+                            },
+                            entry,
+                        ))
                     }
-                    Err(reason) => input_error = Some(format!("line {}: {reason}", line.number)),
+                    Err(reason) if lines.skip_invalid => report_skipped(counts, position, &reason),
+                    Err(reason) => input_error = Some(format!("{position}: {reason}")),
                 }
                 continue;
             }
@@ -221,12 +269,12 @@ async fn store_all(
                     break;
                 }
                 if let Err(reason) = guard.check(client, &entry.bucket).await {
-                    return Err(format!("line {}: {reason}", line.number));
+                    return Err(format!("{}: {reason}", line.position));
                 }
             }
             let startable = next.take_if(|(line, entry)| {
                 let bucket_and_key = (entry.bucket.clone(), entry.key.clone());
-                let fits = storing.is_empty() || bytes + line.text.len() <= BYTES_IN_FLIGHT_MAX;
+                let fits = storing.is_empty() || bytes + line.size <= BYTES_IN_FLIGHT_MAX;
                 let is_bucket = matches!(entry.content, RecordPayload::Properties(_));
                 let may_begin = storing.is_empty() || !(is_bucket || is_creating);
                 storing.len() < IN_FLIGHT_MAX && fits && may_begin && busy.insert(bucket_and_key)
@@ -235,7 +283,7 @@ async fn store_all(
                 break;
             };
             is_creating = matches!(entry.content, RecordPayload::Properties(_));
-            bytes += line.text.len();
+            bytes += line.size;
             storing.push_back(store_line(client.clone(), line, entry, options, timeout));
         }
         if storing.is_empty() && store_error.is_some() {
@@ -247,19 +295,13 @@ async fn store_all(
             return input_error.map_or(Ok(()), Err);
         }
         tokio::select! {
-            batch = batches.recv(), if wants_more => match batch {
-                Some(Ok(batch)) => waiting = batch.into_iter(),
-                Some(Err(ReadError::Unreadable(error))) => input_error = Some(
-                    format!("failed to read input: {error}"),
-                ),
-                Some(Err(ReadError::TooLong(number))) => input_error = Some(format!(
-                    "line {number} too long (limit {LINE_BYTES_MAX} bytes); check that the \
-                     input is in JSON Lines format"
-                )),
-                None => has_more_input = false,
+            batch = batches.next(), if wants_more => match batch {
+                Ok(Some(batch)) => waiting = batch.into_iter(),
+                Ok(None) => has_more_input = false,
+                Err(reason) => input_error = Some(reason),
             },
             Some(processed) = storing.next(), if !storing.is_empty() => {
-                let LineImportResult { bucket_and_key, number, size, outcome } = processed;
+                let LineImportResult { bucket_and_key, position, size, outcome } = processed;
                 busy.remove(&bucket_and_key);
                 bytes -= size;
                 if store_error.is_some() {
@@ -273,16 +315,16 @@ async fn store_all(
                     LineOutcome::Unchanged => counts.unchanged += 1,
                     LineOutcome::Expired => counts.expired += 1,
                     LineOutcome::Bad(reason) if lines.skip_invalid => {
-                        report_skipped(counts, number, &reason);
+                        report_skipped(counts, position, &reason);
                     }
                     LineOutcome::Bad(reason) | LineOutcome::Failed(reason) => {
                         let (bucket, key) = bucket_and_key;
                         let target = if key.is_empty() {
-                            format!("bucket '{bucket}'")
+                            format!("bucket '{}'", output::escape(&bucket))
                         } else {
                             format!("key '{}'", output::escape(&key))
                         };
-                        store_error = Some(format!("line {number}, {target}: {reason}"));
+                        store_error = Some(format!("{position}, {target}: {reason}"));
                         continue;
                     }
                 }
@@ -294,10 +336,10 @@ async fn store_all(
     }
 }
 
-fn report_skipped(counts: &mut ImportStats, number: u64, reason: &str) {
+fn report_skipped(counts: &mut ImportStats, position: Position, reason: &str) {
     counts.bad += 1;
     if counts.bad <= REPORTED_MAX {
-        output::remark(&format!("skipped line {number}: {reason}"));
+        output::remark(&format!("skipped {position}: {reason}"));
     } else if counts.bad == REPORTED_MAX + 1 {
         output::remark("further skipped lines are not shown; see the summary for the total");
     }
@@ -323,6 +365,10 @@ async fn store_line(
         let now = now_ms();
         let has_expired = |expires_ms: Option<u64>| expires_ms.is_some_and(|end| end <= now);
         let stored = match &mut entry.content {
+            RecordPayload::Values(values) if line.is_record => {
+                let value = &values[0].value;
+                put_if_changed(&client, &entry.bucket, &entry.key, value, options, timeout).await
+            }
             RecordPayload::Values(values) => {
                 values.retain(|stored| !has_expired(stored.expires_ms));
                 if values.is_empty() {
@@ -343,17 +389,9 @@ async fn store_line(
                         let remedy = missing_regions_hint(&entry.bucket, &properties);
                         break LineOutcome::Failed(format!("{error}. {remedy}."));
                     }
-                    // Fail the import instead of skipping the line. Without these bucket
-                    // properties, the keys would be stored in the wrong regions or keyspace, or
-                    // with eventual consistency.
-                    Err(error)
-                        if !error.is_retryable()
-                            && properties.iter().any(|(name, text)| {
-                                name == "regions"
-                                    || name == "keyspace"
-                                    || (name == "consistency" && text != "eventual")
-                            }) =>
-                    {
+                    // Fail the import instead of skipping the line. Without its properties, the
+                    // bucket would lack its kind, TTL, regions or consistency.
+                    Err(error) if !error.is_retryable() => {
                         break LineOutcome::Failed(error_message(&error));
                     }
                     Err(error) => Err(error),
@@ -438,8 +476,8 @@ async fn store_line(
     };
     LineImportResult {
         bucket_and_key: (entry.bucket, entry.key),
-        number: line.number,
-        size: line.text.len(),
+        position: line.position,
+        size: line.size,
         outcome,
     }
 }

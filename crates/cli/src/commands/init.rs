@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use quorate_protocol::shell_word;
 use quorate_report::{group_in_order, is_loopback};
 use quorate_server::{InitOptions, InitReport};
 
@@ -147,7 +148,8 @@ fn token_hint(report: &InitReport) -> String {
         Some(machine) => machine.to_string(),
         None => report.nodes[0].http.clone(),
     };
-    let header = output::shell_word(&format!("@{}", report.token_file.display()));
+    let header = format!("@{}", report.token_file.display());
+    let header = shell_word(&header);
     format!(
         "\nHTTP and Redis clients need a token. To create a bucket with the first one:\ncurl -H \
          {header} -X PUT http://{address}/v1/buckets/cart"

@@ -4,7 +4,7 @@ use std::io;
 
 use quorate_backup::StoredValue;
 use quorate_client::{Range, RejectionKind};
-use quorate_protocol::Options;
+use quorate_protocol::{Options, shell_word};
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -177,7 +177,7 @@ async fn print_range<T>(
         }
     };
     let _ = writer.write(chunk.into_bytes(), last).await;
-    let WriterStats { last, result } = writer.finish();
+    let WriterStats { last, result } = writer.finish().ignore_broken_pipe();
     let outcome = match (result, outcome) {
         (Err(error), _) => Err(format!("failed to write output: {error}")),
         (Ok(()), Err(error)) if error.rejection() == Some(RejectionKind::BucketNotFound) => {
@@ -195,6 +195,6 @@ async fn print_range<T>(
 fn resume_hint(last: &str) -> String {
     format!(
         "to resume, rerun with: --after {}\nDiscard any output after this key before resuming.",
-        output::shell_word(last)
+        shell_word(last)
     )
 }

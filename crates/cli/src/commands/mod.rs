@@ -19,6 +19,7 @@ pub(crate) mod generation;
 pub(crate) mod get;
 pub(crate) mod grow;
 pub(crate) mod import;
+pub(crate) mod import_check;
 pub(crate) mod import_guard;
 mod import_lines;
 pub(crate) mod import_redis;

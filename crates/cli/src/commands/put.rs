@@ -1,12 +1,12 @@
 //! `quorate put`
 
-use std::fs;
+use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_client::{Bucket, Context, FencedRequest, PutRequest};
-use quorate_protocol::ExpirySpec;
+use quorate_protocol::{ExpirySpec, VALUE_BYTES_CEILING, VALUE_BYTES_MAX};
 use serde_json::json;
 
 use crate::explain;
@@ -78,11 +78,7 @@ impl PutArgs {
         }
         let value = match (self.value, self.file.as_deref()) {
             (Some(text), _) => Bytes::from(text),
-            (None, Some(file)) if file != Path::new("-") => {
-                let read = fs::read(file);
-                read.map_err(|error| Failure::io(format!("read {}", file.display()), &error))?
-                    .into()
-            }
+            (None, Some(file)) if file != Path::new("-") => read_file(file)?,
             (None, file) => read_standard_input(file.is_some())?,
         };
         let build = |bucket: Bucket, options, timeout| {
@@ -123,14 +119,11 @@ impl PutArgs {
 /// Reads the value from standard input. Empty input is rejected unless the user passed `--file -`,
 /// because it usually indicates a missing argument, as in `quorate put products/tea x`.
 fn read_standard_input(is_explicit: bool) -> Result<Bytes, Failure> {
-    let mut stdin = io::stdin().lock();
+    let stdin = io::stdin().lock();
     if stdin.is_terminal() {
         output::remark("reading the value from the terminal; press Ctrl-D to finish");
     }
-    let mut value = Vec::new();
-    stdin
-        .read_to_end(&mut value)
-        .map_err(|error| Failure::io("read standard input", &error))?;
+    let value = read_value(stdin, "standard input")?;
     if value.is_empty() && !is_explicit {
         return Err(Failure::Usage(
             "missing value: standard input is empty; pass VALUE, or use --file - to store an \
@@ -138,7 +131,36 @@ fn read_standard_input(is_explicit: bool) -> Result<Bytes, Failure> {
                 .to_owned(),
         ));
     }
+    Ok(value)
+}
+
+fn read_file(path: &Path) -> Result<Bytes, Failure> {
+    let name = path.display().to_string();
+    let to_failure = |error| Failure::io(format!("read {name}"), &error);
+    let file = File::open(path).map_err(to_failure)?;
+    check_size(file.metadata().map_err(to_failure)?.len(), &name)?;
+    read_value(file, &name)
+}
+
+/// Reads a value, but no more than any cluster accepts.
+fn read_value(source: impl Read, name: &str) -> Result<Bytes, Failure> {
+    let mut value = Vec::new();
+    source
+        .take(VALUE_BYTES_CEILING as u64 + 1)
+        .read_to_end(&mut value)
+        .map_err(|error| Failure::io(format!("read {name}"), &error))?;
+    check_size(value.len() as u64, name)?;
     Ok(value.into())
+}
+
+fn check_size(bytes: u64, name: &str) -> Result<(), Failure> {
+    if bytes <= VALUE_BYTES_CEILING as u64 {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "value too large: {name} has more than {VALUE_BYTES_CEILING} bytes, the highest \
+         value_bytes_max (default {VALUE_BYTES_MAX}); split it across several keys"
+    )))
 }
 
 fn parse_metadata(argument: &str) -> Result<(String, String), String> {

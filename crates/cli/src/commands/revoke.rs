@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use quorate_access::{AccessTable, CredentialKind, OPERATOR};
 use quorate_client::Client;
 use quorate_client::internal::RevokeOutcome;
-use quorate_protocol::{CA_CLIENT_NAME, NodeLayoutStatus, NonMember, Quorum, Revocations};
+use quorate_protocol::{
+    CA_CLIENT_NAME, NodeLayoutStatus, NonMember, Quorum, Revocations, shell_word,
+};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_trust::CertificateAuthority;
 use serde_json::json;
@@ -185,8 +187,9 @@ impl RevokeArgs {
         for id in nodes {
             if known.live.node(id).is_some() {
                 return Err(Failure::new(format!(
-                    "{name} is a cluster member; run `quorate cluster leave {name}` (add --dead \
-                     for a lost or compromised node)"
+                    "{name} is a cluster member; run `quorate cluster leave {}` (add --dead \
+                     for a lost or compromised node)",
+                    shell_word(name)
                 )));
             }
             is_repeated |= before.node(id) > 0;

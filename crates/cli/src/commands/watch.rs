@@ -77,7 +77,7 @@ impl WatchArgs {
                     break Ok(());
                 }
             };
-            let written = writer.finish().result;
+            let written = writer.finish().ignore_broken_pipe().result;
             written.map_err(|error| Failure::io("write", &error))?;
             outcome
         })

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -17,6 +18,16 @@ else:
 _TOKEN_FILE = "client/token.header"
 
 
+def _read_text(file: Path) -> str:
+    """Reads UTF-8 or UTF-16, with or without a byte order mark."""
+    content = file.read_bytes()
+    try:
+        return content.decode(json.detect_encoding(content))
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"invalid text in line {line} of {file}; save it as UTF-8") from None
+
+
 class Cluster(NamedTuple):
     """What a `client.toml` provides."""
 
@@ -27,7 +38,7 @@ class Cluster(NamedTuple):
         """The token for `urls`, if there is one that this user may read."""
         file = self.directory / _TOKEN_FILE
         try:
-            text = file.read_text(encoding="ascii", errors="replace")
+            text = _read_text(file)
         except (FileNotFoundError, PermissionError):
             return None
         header = re.fullmatch(r"Authorization: Bearer (\S+)\s*", text)
@@ -44,7 +55,7 @@ def find() -> Cluster:
             "no cluster configured; pass a node URL, set QUORATE_CONFIG to a client.toml, "
             "or start `quorate dev`"
         )
-    config = tomllib.loads(Path(file).read_text())
+    config = tomllib.loads(_read_text(Path(file)))
     urls: list[str] = config.get("urls", [])
     if not urls:
         raise ValueError(f'{file} has no URLs; add a line such as urls = ["http://node-1:8080"]')

@@ -1,5 +1,6 @@
 //! TLS termination, with hot reload of the certificate.
 
+use quorate_protocol::read_text;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -133,14 +134,15 @@ pub(crate) fn is_http2<S>(stream: &TlsStream<S>) -> bool {
 fn load_certified_key(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
     let file_error =
         |path: &Path, reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(certificate)
-        .map_err(|error| file_error(certificate, &error))?
-        .collect();
+    let read = |path| read_text(path).map_err(|error| file_error(path, &error));
+    let chain: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(read(certificate)?.as_bytes()).collect();
     let chain = chain.map_err(|error| file_error(certificate, &error))?;
     if chain.is_empty() {
         return Err(file_error(certificate, &"no PEM certificate found"));
     }
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, &error))?;
+    let secret = PrivateKeyDer::from_pem_slice(read(key)?.as_bytes())
+        .map_err(|error| file_error(key, &error))?;
     let signing =
         ring::sign::any_supported_type(&secret).map_err(|error| file_error(key, &error))?;
     let certified = CertifiedKey::new(chain, signing);

@@ -1,6 +1,6 @@
 //! Warnings about unavailable quorums.
 
-use quorate_protocol::{ClusterStatus, LiveLayouts};
+use quorate_protocol::{ClusterStatus, LiveLayouts, shell_words};
 
 use crate::availability::{Availability, Outage};
 use crate::warning::{Warning, WarningCode};
@@ -55,9 +55,9 @@ pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<Str
         _ => "they are",
     };
     Some(format!(
-        "Start {}. If {subject} permanently lost, run `quorate cluster plan --dead {}`.",
+        "Start {}. If {subject} permanently lost, run `quorate cluster plan {}`.",
         names.join(", "),
-        names.join(" --dead ")
+        shell_words(names.iter().flat_map(|name| ["--dead", name]))
     ))
 }
 

@@ -1,6 +1,6 @@
 //! Finds busy machines that have idle cores, because each node uses only one.
 
-use quorate_protocol::{ClusterStatus, NodeStatus};
+use quorate_protocol::{ClusterStatus, NodeStatus, shell_words};
 use quorate_ring::{Layout, LayoutSpec, NodeSpec};
 
 use crate::addresses::is_same_host;
@@ -34,7 +34,7 @@ pub(crate) fn unused_cores_note(status: &ClusterStatus, layout: &Layout) -> Opti
         "Unused cores on {}: the nodes are busy, and each uses only one core. To add nodes, run \
          `quorate grow DIR --nodes-per-machine {suggested} {}` with the cluster directory.",
         machine_names.join(", "),
-        machine_names.join(" ")
+        shell_words(&machine_names)
     );
     Some(Warning::new(WarningCode::UnusedCores, message).with_nodes(&node_names))
 }

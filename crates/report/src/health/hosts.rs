@@ -1,6 +1,6 @@
 //! Finds the hosts that a layout treats as several machines.
 
-use quorate_protocol::NodeStatus;
+use quorate_protocol::{NodeStatus, shell_word};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 
 use crate::addresses::{host_of, is_loopback};
@@ -59,6 +59,7 @@ impl<'a> HostMap<'a> {
                 continue;
             }
             let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+            let first_machine = shell_word(first_machine);
             let message = format!(
                 "Replicas may share host {}: {} run there, but count as different machines. \
                  Move all but one to other hosts, or pass `--machine {first_machine}` to `quorate \

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
     CLOCK_SKEW_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, LifecycleState,
-    NonMember, RegionLink, format_seconds,
+    NonMember, RegionLink, escape, format_seconds, shell_word,
 };
 use quorate_ring::Layout;
 
@@ -460,9 +460,10 @@ fn keys_without_ttl_warning(nodes: &[NodeOverview]) -> Option<Warning> {
         format!(
             "Redis keys without a TTL are filling the disk of {name}: {} keys added to bucket \
              '{bucket}' since startup, disk over 50% full. Keys are never evicted. Set a TTL, for \
-             example with `quorate bucket update {bucket} --ttl 7d`.",
+             example with `quorate bucket update {word} --ttl 7d`.",
             stats.keys,
-            bucket = stats.bucket,
+            bucket = escape(&stats.bucket),
+            word = shell_word(&stats.bucket),
         ),
     ))
 }

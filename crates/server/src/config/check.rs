@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate_causal::ContextKey;
 use quorate_gateway::ServerTls;
-use quorate_protocol::{HostCapacity, format_seconds};
+use quorate_protocol::{HostCapacity, format_seconds, read_text};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Credentials, Identity};
 
@@ -190,7 +190,7 @@ fn read(
     description: &'static str,
     path: &Path,
 ) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+    read_text(path).map_err(|source| ConfigError::Read {
         what: description,
         path: PathBuf::from(path),
         source,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_backup::RetentionPolicy;
 use quorate_gossip::ADDRESS_BYTES_MAX;
-use quorate_protocol::parse_duration_with_units;
+use quorate_protocol::{DurationError, parse_duration_with_units};
 use quorate_transport::check_reachable;
 
 use super::sources::Setting;
@@ -163,6 +163,7 @@ pub(super) fn collector(setting: &Setting) -> Result<String, String> {
 pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
     match parse_duration_with_units(&setting.text) {
         Ok(duration) => Ok((!duration.is_zero()).then_some(duration)),
+        Err(error @ DurationError::AmbiguousUnit) => Err(error.to_string()),
         Err(_) => Err("expected a duration, such as 250ms, 2s, 1h30m or 0".to_owned()),
     }
 }

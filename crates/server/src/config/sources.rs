@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_protocol::parse_duration_with_units;
+use quorate_protocol::{parse_duration_with_units, read_text};
 
 use super::key::{Key, Scope, ValueKind};
 use super::machine::check_access_settings;
@@ -244,7 +244,7 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
 }
 
 pub(super) fn read_file(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+    read_text(path).map_err(|source| ConfigError::Read {
         what: "configuration file",
         path: path.to_owned(),
         source,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_access::FirstToken;
 use quorate_backup::RetentionPolicy;
+use quorate_protocol::VALUE_BYTES_CEILING;
 
 use super::changed_defaults::ChangedDefault;
 use super::key::{Key, Scope, ValueKind};
@@ -19,10 +20,6 @@ use super::{
     MachineAddresses, Network,
 };
 use crate::host::experiments::FaultInjectionClient;
-
-/// The largest `value_bytes_max` that may be configured. Several such values must fit into a
-/// connection's send queue.
-const VALUE_BYTES_CEILING: usize = 64 << 20;
 
 /// The lowest valid `memory_bytes`. A node needs about half of this even before it stores any data.
 const MEMORY_BYTES_MIN: usize = 128 << 20;

@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_access::FirstToken;
+use quorate_protocol::read_text;
 use quorate_report::{group_in_order, is_loopback};
 use quorate_ring::{Layout, LayoutError, NodeSpec};
 use quorate_transport::{CaError, CertificateAuthority, Identity, PendingKey};
@@ -162,7 +163,7 @@ impl ClusterFiles {
         Ok(ClusterFiles {
             authority: CertificateAuthority::load(ca)?,
             layout: read_json(&dir.join("layout.json"))?,
-            secret: fs::read_to_string(&secret).map_err(io_error("read", &secret))?,
+            secret: read_text(&secret).map_err(io_error("read", &secret))?,
             settings: first_settings(first_token::load(ca)?.as_ref()),
         })
     }
@@ -411,7 +412,7 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, InitError> {
-    let text = fs::read_to_string(path).map_err(io_error("read", path))?;
+    let text = read_text(path).map_err(io_error("read", path))?;
     serde_json::from_str(&text)
         .map_err(|error| InitError::Options(format!("failed to parse {}: {error}", path.display())))
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
-use quorate_protocol::NodeLayoutStatus;
+use quorate_protocol::{NodeLayoutStatus, read_text};
 use quorate_report::{group_in_order, is_loopback};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,7 @@ impl Membership {
             replace_file_like(&dir.join(FILE), &format!("{json}\n"), &client)?;
         }
         let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;
-        let old = fs::read_to_string(&client).map_err(io_error("read", &client))?;
+        let old = read_text(&client).map_err(io_error("read", &client))?;
         let new = membership.update_client(&old, &before).map_err(|error| {
             InitError::Options(format!("{} is invalid: {error}", client.display()))
         })?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::format_timestamp_s;
+use quorate_protocol::{format_timestamp_s, read_text};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::pem::PemObject;
@@ -229,13 +229,13 @@ impl PemText {
     ///
     /// [`CredentialsError::Read`].
     pub fn read(path: &Path, what: &'static str) -> Result<Self, CredentialsError> {
-        let pem = std::fs::read(path).map_err(|source| CredentialsError::Read {
+        let pem = read_text(path).map_err(|source| CredentialsError::Read {
             what,
             path: path.to_owned(),
             source,
         })?;
         Ok(PemText {
-            pem,
+            pem: pem.into_bytes(),
             name: path.display().to_string(),
         })
     }

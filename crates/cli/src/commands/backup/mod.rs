@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Uid, geteuid};
 use quorate_backup::{
-    BackupCatalog, CorruptFile, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
-    Repository, local_directory,
+    BackupCatalog, CorruptFile, CreateOptions, CreateSummary, Error, Inventory, Key, Manifest,
+    Progress, Repository, local_directory,
 };
 use quorate_protocol::{format_seconds, format_timestamp};
 use serde_json::json;
@@ -344,10 +344,11 @@ impl CreateArgs {
     }
 }
 
-/// Describes a backup as complete or partial, including which buckets are missing.
-fn completeness_text(backup: &Manifest) -> String {
+/// Describes a backup as damaged, complete or partial, including which buckets are missing.
+fn state_text(backup: &Manifest, is_intact: bool) -> String {
     const NAMED_MAX: usize = 3;
     match backup.missing.len() {
+        _ if !is_intact => "damaged".to_owned(),
         0 if backup.may_lack_buckets => "complete, but may lack new buckets".to_owned(),
         0 => "complete".to_owned(),
         1..=NAMED_MAX => format!("partial, missing {}", backup.missing.join(", ")),
@@ -386,6 +387,9 @@ async fn load_catalog(repository: &Repository, location: &str) -> Result<BackupC
             "invalid backup {path}: corrupt or unrecognized file"
         ));
     }
+    for path in backups.archived.iter().cloned() {
+        remark(&Error::Archived { path }.to_string());
+    }
     if backups.all.is_empty()
         && let Some(others) = repository
             .other_keys_warning()
@@ -417,13 +421,19 @@ fn damage_as_json(damage: &[CorruptFile]) -> Vec<serde_json::Value> {
 
 impl ListArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
-        let backups = runtime::block_on(async {
+        let (backups, inventory) = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
-            Ok(load_catalog(&repository, &self.from).await?.all)
+            let catalog = load_catalog(&repository, &self.from).await?;
+            let inventory = Inventory::list(&repository, None).await;
+            Ok((catalog.all, inventory.map_err(backup_failure)?))
         })?;
         if format == Format::Json {
-            let backups: Vec<_> = backups.iter().map(manifest_to_json).collect();
-            return output::json(&json!({ "backups": backups }));
+            let backups = backups.iter().map(|backup| {
+                let mut json = manifest_to_json(backup);
+                json["damaged"] = (!inventory.has_all_files(backup)).into();
+                json
+            });
+            return output::json(&json!({ "backups": backups.collect::<Vec<_>>() }));
         }
         if backups.is_empty() {
             remark(&format!("no backup found at {}", self.from));
@@ -442,7 +452,7 @@ impl ListArgs {
                 backup.keys().to_string(),
                 human_bytes(backup.uploaded),
                 human_bytes(backup.bytes()),
-                completeness_text(backup),
+                state_text(backup, inventory.has_all_files(backup)),
             ]);
         }
         output::lines(&table.trim_fmt())

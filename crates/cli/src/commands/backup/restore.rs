@@ -6,7 +6,7 @@ use std::time::Instant;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use quorate_backup::{KeySelection, Progress, RestoreOptions, RestoreSummary, bucket_flags};
-use quorate_protocol::{format_timestamp, parse_timestamp};
+use quorate_protocol::{format_timestamp, parse_timestamp, shell_word};
 use serde_json::json;
 
 use super::choice::HistoryArgs;
@@ -218,7 +218,7 @@ impl RestoreArgs {
             remark(&format!(
                 "bucket '{bucket}' is incomplete and stays closed to clients; rerun with \
                  --continue, or accept its state with `quorate bucket open {}`",
-                output::shell_word(bucket)
+                shell_word(bucket)
             ));
         }
         let existing: Vec<_> = restored

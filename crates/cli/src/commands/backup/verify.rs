@@ -8,17 +8,15 @@ use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
 use super::choice::{HistoryArgs, history_label};
-use super::{
-    KeyArgs, completeness_text, damage_as_json, load_catalog, print_damage, run_with_progress,
-};
+use super::{KeyArgs, damage_as_json, load_catalog, print_damage, run_with_progress, state_text};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::runtime;
 
 /// Verify backup integrity by reading all data
 ///
-/// The exit code is 1 if the latest backup of a history is damaged or partial, or a backup cannot
-/// be read.
+/// The exit code is 1 if a backup is damaged or cannot be read, or if the latest backup of a
+/// history is partial.
 #[derive(Args)]
 pub(super) struct VerifyArgs {
     /// Backup location
@@ -45,7 +43,7 @@ impl VerifyArgs {
                 None => self.history.matching_backups(&found),
                 Some(_) => vec![self.history.select_backup(&found, self.at, &self.from)?.1],
             };
-            let damaged = found.damaged;
+            let damaged = [found.damaged, found.archived].concat();
             if backups.is_empty() {
                 let message = format!("no matching backup found at {}", self.from);
                 return Err(Failure::NotFound(message));
@@ -82,16 +80,11 @@ impl VerifyArgs {
             Format::Table => {
                 let mut table = output::table(&["CLUSTER", "TIME", "KEYS", "STATE"]);
                 for backup in &backups {
-                    let state = if is_intact(backup) {
-                        completeness_text(backup)
-                    } else {
-                        "damaged".to_owned()
-                    };
                     table.add_row([
                         history_label(backup, &backups),
                         format_timestamp(backup.started_ms),
                         backup.keys().to_string(),
-                        state,
+                        state_text(backup, is_intact(backup)),
                     ]);
                 }
                 output::lines(&table.trim_fmt())?;
@@ -101,6 +94,7 @@ impl VerifyArgs {
             .iter()
             .map(|backup| (&backup.history, backup))
             .collect();
-        Failure::reported_unless(unreadable.is_empty() && latest.into_values().all(is_complete))
+        let are_intact = unreadable.is_empty() && verified.damage.is_empty();
+        Failure::reported_unless(are_intact && latest.into_values().all(is_complete))
     }
 }

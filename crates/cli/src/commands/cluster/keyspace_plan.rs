@@ -1,6 +1,8 @@
 //! The effects of a layout change on keyspaces and their buckets.
 
-use quorate_protocol::{BucketDescription, ClusterStatus, NamedKeyspace, NodeLayoutStatus, Quorum};
+use quorate_protocol::{
+    BucketDescription, ClusterStatus, NamedKeyspace, NodeLayoutStatus, Quorum, escape, shell_word,
+};
 use quorate_report::{KeyspaceDiff, Warning, WarningCode, group_in_order};
 use quorate_ring::{DEFAULT_KEYSPACE_NAME, Keyspace, Layout, Partition, ReplicationChange};
 use serde::Serialize;
@@ -166,10 +168,11 @@ impl KeyspacePlan {
                 WarningCode::QuorumOverlapLost,
                 format!(
                     "Quorums will no longer overlap in bucket '{name}': r={r}, w={w}, {} replicas. \
-                     Reads may miss acknowledged writes. Run `quorate bucket update {name} --r \
+                     Reads may miss acknowledged writes. Run `quorate bucket update {word} --r \
                      {remedy} --w {remedy}`.",
                     self.after.replicas.total(),
-                    name = bucket.name
+                    name = escape(&bucket.name),
+                    word = shell_word(&bucket.name)
                 ),
             )
         })
@@ -213,8 +216,9 @@ impl KeyspacePlan {
             // Suggest excluding the region only if the operator did not request it explicitly.
             if self.before.replication.covers(region) && !others.is_empty() {
                 message += &format!(
-                    " To exclude this region, run `quorate keyspace alter {name} --regions {}`.",
-                    others.join(",")
+                    " To exclude this region, run `quorate keyspace alter {} --regions {}`.",
+                    shell_word(&name),
+                    shell_word(&others.join(","))
                 );
             }
             warnings.push(Warning::new(WarningCode::ReplicationRegionAdded, message));

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use quorate_client::ClientConfig;
+use quorate_protocol::shell_word;
 use quorate_ring::Layout;
 
 use super::sessions::Sessions;
 use crate::failure::Failure;
-use crate::output::shell_word;
 
 /// Fails with the command that moves the misplaced nodes, if there are any.
 pub(super) async fn check_addresses(config: &ClientConfig, layout: &Layout) -> Result<(), Failure> {
@@ -45,7 +45,7 @@ pub(super) async fn check_addresses(config: &ClientConfig, layout: &Layout) -> R
             _ => continue,
         };
         names.push(format!("{} ({})", node.name, node.quic));
-        arguments.push(shell_word(&format!("{}={address}", node.name)));
+        arguments.push(shell_word(&format!("{}={address}", node.name)).into_owned());
     }
     if names.is_empty() {
         return Ok(());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
+use quorate_protocol::shell_words;
 use quorate_report::{LayoutProgress, LayoutStage, MachineMap, NodeProgress, group_in_order};
 use tokio::time::Instant;
 
@@ -82,13 +83,13 @@ fn print_progress(progress: &LayoutProgress) -> Result<(), Failure> {
         remark(&format!(
             "Restart the nodes or restore connectivity. For permanently lost nodes only, run: \
              quorate cluster declare-dead {}",
-            unreachable.join(" ")
+            shell_words(&unreachable)
         ));
     } else if !unreachable.is_empty() {
         remark(&format!(
             "Restart the node, with an empty data directory if its disk was lost. If the node \
              is permanently lost, run: quorate cluster declare-dead {}",
-            unreachable.join(" ")
+            shell_words(&unreachable)
         ));
     } else if let Some(unfinished) = progress.describe_unfinished() {
         remark(&unfinished);

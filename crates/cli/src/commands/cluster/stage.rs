@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use quorate_client::Client;
-use quorate_protocol::NodeLayoutStatus;
+use quorate_protocol::{NodeLayoutStatus, shell_word};
 use quorate_report::{MachineMap, STAGED_KEYSPACE_PREFIX, StagedChange, Warning};
 use quorate_ring::NodeSpec;
 use serde_json::json;
@@ -383,7 +383,8 @@ async fn resolve_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, F
     if members.is_empty() {
         return Err(Failure::new(format!(
             "{name} is already leaving; if the node is permanently lost, run `quorate cluster \
-             declare-dead {name}`"
+             declare-dead {}`",
+            shell_word(name)
         )));
     }
     Ok(members)

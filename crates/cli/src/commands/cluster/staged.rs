@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Context, Object};
-use quorate_protocol::{CLUSTER_BUCKET as BUCKET, NamedKeyspace, NodeLayoutStatus, Quorum};
+use quorate_protocol::{
+    CLUSTER_BUCKET as BUCKET, NamedKeyspace, NodeLayoutStatus, Quorum, read_text, shell_word,
+};
 use quorate_report::{STAGED_KEYSPACE_PREFIX, STAGED_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
@@ -77,12 +79,18 @@ impl DirectChangeArgs {
 
     /// Formats the changes as command-line arguments, each preceded by a space.
     pub(super) fn to_command_line(&self) -> String {
-        let dead = self.dead.iter().map(|name| format!(" --dead {name}"));
-        let leave = self.leave.iter().map(|name| format!(" --leave {name}"));
+        let dead = self
+            .dead
+            .iter()
+            .map(|name| format!(" --dead {}", shell_word(name)));
+        let leave = self
+            .leave
+            .iter()
+            .map(|name| format!(" --leave {}", shell_word(name)));
         let join = self
             .join
             .iter()
-            .map(|path| format!(" --join {}", path.display()));
+            .map(|path| format!(" --join {}", shell_word(&path.to_string_lossy())));
         dead.chain(leave).chain(join).collect()
     }
 }
@@ -117,8 +125,8 @@ pub(super) fn description_file(node: &Path, cluster: &ClusterArgs) -> Result<Pat
 
 /// Reads a node or machine description file. The result is never empty.
 pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| Failure::io(format!("read {}", path.display()), &error))?;
+    let text =
+        read_text(path).map_err(|error| Failure::io(format!("read {}", path.display()), &error))?;
     let nodes = match serde_json::from_str::<Vec<NodeSpec>>(&text) {
         Ok(nodes) if !nodes.is_empty() => Ok(nodes),
         _ => serde_json::from_str(&text).map(|node| vec![node]),
@@ -172,7 +180,8 @@ impl StagedChanges {
                 let name = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(name);
                 return Err(Failure::new(format!(
                     "cannot apply staged change: keyspace {name} no longer has buckets; run \
-                     `quorate cluster revert {name}`"
+                     `quorate cluster revert {}`",
+                    shell_word(name)
                 )));
             }
         }
@@ -192,7 +201,7 @@ impl StagedChanges {
     /// Decodes and adds the staged change stored under `name`. Fails if it is invalid or has
     /// conflicting siblings.
     fn insert(&mut self, name: String, found: Object) -> Result<(), Failure> {
-        let argument = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(&name);
+        let argument = shell_word(name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(&name));
         let mut changes = Vec::new();
         for sibling in &found.siblings {
             let change: StagedChange =

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayoutRequest, BucketKind, ClusterStatus, NodeStatus};
+use quorate_protocol::{
+    ApplyLayoutRequest, BucketKind, ClusterStatus, NodeStatus, escape, shell_word,
+};
 use quorate_ring::Layout;
 use serde_json::json;
 
@@ -87,10 +89,11 @@ async fn name_affected_databases(client: &Client, layout: &Layout) -> Result<(),
     let mut databases = all_buckets(client).await?;
     databases.retain(|bucket| bucket.kind == BucketKind::Redis.name());
     for bucket in databases {
-        let name = &bucket.name;
+        let name = escape(&bucket.name);
+        let word = shell_word(&bucket.name);
         output::remark(&format!(
             "Redis database '{name}' will reject MULTI and RENAME across hash tags; if your \
-             application needs them, run `quorate bucket update {name} --non-atomic-multi true` \
+             application needs them, run `quorate bucket update {word} --non-atomic-multi true` \
              right after this command"
         ));
         let regions = match &bucket.regions {
@@ -105,7 +108,7 @@ async fn name_affected_databases(client: &Client, layout: &Layout) -> Result<(),
             output::remark(&format!(
                 "Redis database '{name}' will decide INCR, SET NX, pops and scripts in region \
                  {home}, and reject them while that region is unreachable; to keep deciding them \
-                 in each region, run `quorate bucket update {name} --local-conditions true`"
+                 in each region, run `quorate bucket update {word} --local-conditions true`"
             ));
         }
     }

@@ -3,6 +3,7 @@
 //! A reader thread scans the source and produces batches of jobs. The main thread executes one
 //! batch while the next is being read, so memory use does not grow with the number of keys.
 
+mod memory;
 mod read;
 mod report;
 mod source;
@@ -20,19 +21,20 @@ use redis::cmd;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::commands::import_lines::IN_FLIGHT_MAX;
+use crate::commands::import_lines::{IN_FLIGHT_MAX, LineImportArgs};
 use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
+use memory::MemoryGuard;
 use read::{Reader, key_command};
 use report::{Outcome, Report};
 use source::{RedisSource, SourceDatabaseStats, TlsArgs};
 
 /// The arguments that apply only to file imports. Each Redis option must list them as conflicts,
 /// because clap does not enforce `requires = "url"` when one of them is present.
-const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_invalid"];
+const FOR_FILES: [&str; 6] = ["from", "dirs", "bucket", "key", "format", "skip_invalid"];
 
 /// Options for importing from Redis.
 #[derive(clap::Args)]
@@ -48,10 +50,6 @@ pub(crate) struct RedisImportArgs {
         conflicts_with_all = FOR_FILES
     )]
     pub(crate) url: Option<String>,
-
-    /// Dry run: list incompatible keys and unsupported commands in use. Does not require a cluster
-    #[arg(long, requires = "url", conflicts_with_all = FOR_FILES, conflicts_with = "overwrite")]
-    check: bool,
 
     /// Delete keys missing from the source (in all 16 databases, unless the URL selects one)
     #[arg(
@@ -94,13 +92,13 @@ fn bucket_name(database: u32) -> String {
 impl RedisImportArgs {
     pub(crate) fn run(
         self,
-        may_overwrite: bool,
-        value_bytes_max: usize,
+        shared: &LineImportArgs,
         options: Options,
         timeout: Option<Duration>,
         cluster: &ClusterArgs,
         format: Format,
     ) -> Result<(), Failure> {
+        let value_bytes_max = shared.value_bytes_max;
         let mut source = RedisSource::connect(self.url.as_deref().unwrap_or_default(), &self.tls)?;
         let mut databases = source.databases()?;
         let unsupported = databases.split_off(&DATABASES.into());
@@ -110,15 +108,16 @@ impl RedisImportArgs {
                  check the address and database",
             ));
         }
-        let commands = self
+        let memory = MemoryGuard::new(&mut source)?;
+        let commands = shared
             .check
             .then(|| source.command_call_counts())
             .transpose()?;
         runtime::block_on(async {
             let mut target = None;
-            if !self.check {
+            if !shared.check {
                 let client = cluster.connect().await?;
-                Self::prepare_buckets(&client, &databases, may_overwrite).await?;
+                Self::prepare_buckets(&client, &databases, shared.overwrite).await?;
                 target = Some(ImportTarget {
                     client,
                     options,
@@ -138,12 +137,12 @@ impl RedisImportArgs {
             let reader = tokio::task::spawn_blocking(move || {
                 for &number in databases.keys() {
                     source.query::<()>(cmd("SELECT").arg(number))?;
-                    Reader::read_all(&mut source, number, value_bytes_max, |jobs| {
+                    Reader::read_all(&mut source, &memory, number, value_bytes_max, |jobs| {
                         send((number, jobs))
                     })?;
                 }
                 to_prune.map_or(Ok(()), |target| {
-                    target.find_keys_to_delete(&mut source, send)
+                    target.find_keys_to_delete(&mut source, &memory, send)
                 })
             });
             let written = execute_jobs(target.as_ref(), batches, &mut report).await;
@@ -277,6 +276,7 @@ impl ImportTarget {
     fn find_keys_to_delete(
         &self,
         source: &mut RedisSource,
+        memory: &MemoryGuard,
         send: impl Fn((u32, Vec<KeyImportJob>)) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let runtime = Handle::current();
@@ -316,6 +316,7 @@ impl ImportTarget {
                         .into_iter();
                     jobs.retain(|_| exists.next() == Some(false));
                 }
+                memory.check(source)?;
                 send((number, jobs))?;
             }
         }

@@ -11,13 +11,24 @@ use quorate_protocol::KEY_BYTES_MAX;
 use quorate_redis::{RedisValue, Score};
 use redis::{Cmd, Value as Response, cmd};
 
+use super::memory::MemoryGuard;
 use super::source::RedisSource;
 use super::{ImportAction, KeyImportJob};
 use crate::commands::import_lines::now_ms;
 use crate::failure::Failure;
 
-/// How many keys one `SCAN` should return.
-const PAGE_KEYS: usize = 1_000;
+/// How many keys one `SCAN` should return, depending on the source's free memory.
+const PAGE_KEYS_MIN: usize = 10;
+const PAGE_KEYS_MAX: usize = 1_000;
+
+/// The size of a reply without its data, per key or item.
+const REPLY_OVERHEAD_BYTES: usize = 32;
+
+/// How often a key is read before it is skipped, because its expiry time keeps changing.
+const READ_ATTEMPTS_MAX: u32 = 5;
+
+/// By how much the remaining TTL may shrink during one read, in milliseconds.
+const READ_MS_MAX: i64 = 1_000;
 
 /// The maximum total size of the values in one batch, in bytes. A larger value is read alone.
 const BATCH_BYTES_MAX: usize = 8 << 20;
@@ -82,7 +93,7 @@ const TYPES: &[RedisTypeReader] = &[
 struct SourceKey {
     name: Vec<u8>,
     type_reader: &'static RedisTypeReader,
-    /// The approximate size of the key's value, in bytes.
+    /// The approximate size of the reply with the key's value, in bytes.
     bytes: usize,
 }
 
@@ -104,6 +115,7 @@ impl Reader<'_> {
     /// Passes all keys of the selected database to `take`, in batches.
     pub(super) fn read_all(
         source: &mut RedisSource,
+        memory: &MemoryGuard,
         database: u32,
         value_bytes_max: usize,
         mut take: impl FnMut(Vec<KeyImportJob>) -> Result<(), Failure>,
@@ -121,25 +133,25 @@ impl Reader<'_> {
             jobs: Vec::new(),
         };
         let mut cursor = 0_u64;
+        let mut headroom = memory.check(reader.source)?;
         loop {
+            let page_keys =
+                (headroom.batch_bytes() / KEY_BYTES_MAX).clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
             let mut scan = cmd("SCAN");
             let names;
             (cursor, names) = reader
                 .source
-                .query(scan.arg((cursor, "COUNT", PAGE_KEYS)))?;
+                .query(scan.arg((cursor, "COUNT", page_keys)))?;
             let keys = reader.fetch_types(names)?;
             let keys = reader.fetch_sizes(keys)?;
             let mut rest = &keys[..];
             while !(rest.is_empty() && reader.jobs.is_empty()) {
-                let mut bytes = 0;
-                let fitting = rest.iter().take_while(|key| {
-                    bytes += key.bytes;
-                    bytes <= BATCH_BYTES_MAX || bytes == key.bytes
-                });
                 let batch;
-                (batch, rest) = rest.split_at(fitting.count());
-                reader.fetch_values(batch)?;
+                (batch, rest) = split_batch(rest, headroom.batch_bytes().min(BATCH_BYTES_MAX));
+                headroom.check(batch.iter().map(|key| key.bytes).sum())?;
+                reader.fetch_values(batch, READ_ATTEMPTS_MAX)?;
                 take(std::mem::take(&mut reader.jobs))?;
+                headroom = memory.check(reader.source)?;
             }
             if cursor == 0 {
                 return Ok(());
@@ -202,7 +214,7 @@ impl Reader<'_> {
             match checked {
                 Err(reason) => self.push_job(&key.name, ImportAction::Skip(reason)),
                 Ok(()) if key.type_reader.name == "string" => {
-                    key.bytes = length;
+                    key.bytes = length + REPLY_OVERHEAD_BYTES;
                     fitting.push(key);
                 }
                 Ok(()) => counted.push((key, length)),
@@ -217,11 +229,11 @@ impl Reader<'_> {
             Vec::new()
         };
         for (index, (mut key, items)) in counted.into_iter().enumerate() {
-            key.bytes = responses
+            let used = responses
                 .get(index)
                 .and_then(integer_reply)
                 .unwrap_or(UNKNOWN_BYTES);
-            let used = key.bytes;
+            key.bytes = used + items * REPLY_OVERHEAD_BYTES;
             let max = self.value_bytes_max;
             let overhead = items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES;
             let bytes_min = used.saturating_sub(overhead) / 2;
@@ -235,8 +247,9 @@ impl Reader<'_> {
         Ok(fitting)
     }
 
-    /// Reads each value and its expiry time in one transaction.
-    fn fetch_values(&mut self, keys: &[SourceKey]) -> Result<(), Failure> {
+    /// Reads each value between two reads of its expiry time, and repeats that if they differ. A
+    /// transaction would be simpler, but Redis rejects it once its memory is full.
+    fn fetch_values(&mut self, keys: &[SourceKey], attempts: u32) -> Result<(), Failure> {
         let (expiry, since_ms) = if self.has_absolute_times {
             ("PEXPIRETIME", 0)
         } else {
@@ -246,34 +259,38 @@ impl Reader<'_> {
             let (name, arguments) = key.type_reader.read;
             let mut read = key_command(name, &key.name);
             read.arg(arguments);
-            [
-                cmd("MULTI"),
-                read,
-                key_command(expiry, &key.name),
-                cmd("EXEC"),
-            ]
+            let expiry = key_command(expiry, &key.name);
+            [expiry.clone(), read, expiry]
         }))?;
         // Check again, because a client may have set the first hash field TTL since the import
         // began.
         let database = self.source.databases()?.remove(&self.database);
         let checks_fields = database.is_some_and(|database| database.has_fields_with_expiries);
-        for (key, responses) in keys.iter().zip(responses.chunks_mut(4)) {
-            for queued in &mut responses[..3] {
-                self.source.parse::<()>(std::mem::take(queued))?;
-            }
-            let results = responses[3].as_sequence().unwrap_or_default();
-            let action = match results {
-                [_, Response::Int(-2)] => ImportAction::Gone,
-                [content, Response::Int(ms)] => {
-                    match reply_elements(content).and_then(key.type_reader.build) {
-                        Some(value) => {
-                            let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
-                            self.choose_import_action(key, value, expires_ms, checks_fields)?
-                        }
-                        None => ImportAction::Skip("key type changed during the read".to_owned()),
-                    }
+        for (key, [before, content, after]) in keys.iter().zip(responses.as_chunks_mut().0) {
+            let before_ms: i64 = self.source.parse(std::mem::take(before))?;
+            let after_ms: i64 = self.source.parse(std::mem::take(after))?;
+            let has_counted_down = !self.has_absolute_times
+                && after_ms >= 0
+                && (0..=READ_MS_MAX).contains(&(before_ms - after_ms));
+            let value = reply_elements(content).and_then(key.type_reader.build);
+            let action = match value {
+                _ if after_ms == -2 => ImportAction::Gone,
+                Some(value) if before_ms == after_ms || has_counted_down => {
+                    let expires_ms = u64::try_from(after_ms).ok().map(|ms| since_ms + ms);
+                    self.choose_import_action(key, value, expires_ms, checks_fields)?
                 }
-                _ => ImportAction::Skip("source returned no value".to_owned()),
+                _ if attempts > 1 => {
+                    self.fetch_values(std::slice::from_ref(key), attempts - 1)?;
+                    continue;
+                }
+                _ => {
+                    // Only a changed type is specific to this key, unlike a missing permission.
+                    if !matches!(content, Response::ServerError(error) if error.code() == "WRONGTYPE")
+                    {
+                        self.source.parse::<()>(std::mem::take(content))?;
+                    }
+                    ImportAction::Skip("key changed during the read".to_owned())
+                }
             };
             self.push_job(&key.name, action);
         }
@@ -313,6 +330,16 @@ impl Reader<'_> {
         let value = TypedValue::Redis(value);
         Ok(ImportAction::Store(StoredCrdt { value, expires_ms }, bytes))
     }
+}
+
+/// Splits off the first keys whose values fit into `bytes_max`, and at least one.
+fn split_batch(keys: &[SourceKey], bytes_max: usize) -> (&[SourceKey], &[SourceKey]) {
+    let mut bytes = 0;
+    let fitting = keys.iter().take_while(|key| {
+        bytes += key.bytes;
+        bytes <= bytes_max || bytes == key.bytes
+    });
+    keys.split_at(fitting.count())
 }
 
 pub(super) fn key_command(name: &str, key: &[u8]) -> Cmd {

@@ -1,7 +1,7 @@
 //! The connection to the source Redis or Valkey server. All functions are blocking.
 
+use quorate_protocol::read_text;
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ fn read_optional_file(path: Option<&Path>) -> Result<Option<Vec<u8>>, Failure> {
     let Some(path) = path else {
         return Ok(None);
     };
-    fs::read(path)
-        .map(Some)
+    read_text(path)
+        .map(|text| Some(text.into_bytes()))
         .map_err(|error| Failure::io(format!("read {}", path.display()), &error))
 }
 

@@ -8,6 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 use quorate_crdt::NAMED_MAX;
 use quorate_crdt::json::exceeds_item_limit;
+use quorate_protocol::decode_text;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value as Json};
 use serde_path_to_error::Segment;
@@ -57,7 +58,8 @@ pub(crate) fn parse_object(document: &[u8], example: &str) -> Result<Json, Probl
             "request body is not {expected}; expected an object such as {example}."
         ))
     };
-    let mut parser = serde_json::Deserializer::from_slice(document);
+    let document = decode_text(document).map_err(|error| body_is_not(&format!("JSON: {error}")))?;
+    let mut parser = serde_json::Deserializer::from_str(&document);
     let json = match serde_path_to_error::deserialize(&mut parser) {
         Ok(StrictJson(json)) => json,
         Err(error) if error.inner().is_data() => {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::{
     BucketAction, BucketKind, BucketRequest, Consistency, Quorum, Rejection, Request, Response,
+    shell_word,
 };
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
 
@@ -73,7 +74,8 @@ impl Store {
             "{operation} is not confined to one hash tag, so it cannot be atomic; nothing was \
              applied; give its keys a common hash tag such as the prefix '{{shop}}:', send \
              separate commands without MULTI, or give up atomicity with `quorate bucket update \
-             {bucket} --non-atomic-multi true`"
+             {} --non-atomic-multi true`",
+            shell_word(&bucket)
         );
         Err(Error::CrossSlot(message.into()))
     }
@@ -167,7 +169,8 @@ impl Store {
             Response::Rejected(Rejection::PermissionDenied(reason)) => {
                 let reason = format!(
                     "failed to auto-create bucket '{bucket}': {reason}; run `quorate bucket create \
-                     {bucket} --kind redis`"
+                     {} --kind redis`",
+                    shell_word(&bucket)
                 );
                 Error::NoPermission(reason.into())
             }

@@ -1,7 +1,7 @@
 //! Maps rejections and missed quorums to Redis error replies.
 
 use quorate_protocol::{
-    MissingResource, QuorumFailureCause, QuorumTimeout, Rejection, Response, with_hint,
+    MissingResource, QuorumFailureCause, QuorumTimeout, Rejection, Response, shell_word, with_hint,
 };
 use quorate_redis::Error;
 
@@ -66,7 +66,8 @@ pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Err
     let hint = match rejection {
         // No Redis command can create the missing bucket, so the error needs a hint.
         Rejection::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
-            "create the bucket with `quorate bucket create {name} --kind redis`"
+            "create the bucket with `quorate bucket create {} --kind redis`",
+            shell_word(name)
         )),
         Rejection::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
         Rejection::Unavailable { regions, .. }
@@ -75,8 +76,9 @@ pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Err
             Some(format!(
                 "this command is decided in the home region; retry later or on another node; if \
                  two regions may give the same reply, such as one lock to two holders, let each \
-                 decide for itself with `quorate bucket update {name} --local-conditions true \
-                 --skip-unreachable-regions`"
+                 decide for itself with `quorate bucket update {} --local-conditions true \
+                 --skip-unreachable-regions`",
+                shell_word(name)
             ))
         }
         other => other.default_hint().map(str::to_owned),

@@ -1,0 +1,142 @@
+//! Records in CSV. Each row becomes a JSON object of strings, with the names in the header.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, Read};
+
+use csv::{Reader, ReaderBuilder, StringRecord};
+use quorate_protocol::escape;
+use serde::Serializer as _;
+
+use super::lines::RecordMeter;
+use super::records::{Record, Visit};
+use super::template::find_field;
+use super::{KeyTemplate, Position, RecordSchema};
+
+const DELIMITERS: [u8; 4] = *b",;\t|";
+
+/// The number of rows in which the header is searched. Those above it are titles.
+const TITLE_ROWS_MAX: usize = 20;
+
+/// A row that is appended to the input. The parser lets an unclosed quote extend to the end of the
+/// input, and this row then appears within a cell.
+const END_MARKER: &str = "\0end of input\0";
+
+/// The row that names the columns.
+struct Header {
+    delimiter: u8,
+    /// The number of rows above it.
+    row: usize,
+    /// The names without surrounding whitespace. A spreadsheet may add columns without a name.
+    names: Vec<String>,
+}
+
+/// Reads all rows below the header. `head` is the beginning of `text`.
+pub(super) fn read(
+    head: &[u8],
+    text: &mut dyn BufRead,
+    schema: &RecordSchema,
+    visit: Visit<'_>,
+) -> Result<(), String> {
+    let header = Header::find(head, &schema.key)?;
+    let meter = RecordMeter::new(schema.value_bytes_max.saturating_mul(2));
+    let end = format!("\n{END_MARKER}");
+    let mut reader = new_reader(header.delimiter, meter.reader(text).chain(end.as_bytes()));
+    let mut row = StringRecord::new();
+    let mut previous_line = 0;
+    for index in 0.. {
+        reader
+            .read_record(&mut row)
+            .map_err(|error| format!("failed to read input: {error}"))?;
+        if row == vec![END_MARKER] {
+            break;
+        }
+        if row.is_empty() || row.as_slice().ends_with(END_MARKER) {
+            return Err(format!(
+                "unclosed quote in the row after line {previous_line}"
+            ));
+        }
+        previous_line = meter.end_record();
+        if index > header.row && row.iter().any(|cell| !cell.trim().is_empty()) {
+            let line_breaks = row.as_slice().matches('\n').count() as u64;
+            let position = Position::Line(previous_line - line_breaks);
+            visit(position, header.to_record(&row, &schema.key))?;
+        }
+    }
+    Ok(())
+}
+
+fn new_reader<R: Read>(delimiter: u8, source: R) -> Reader<R> {
+    ReaderBuilder::new()
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(source)
+}
+
+impl Header {
+    /// Returns the row that has all fields of the key, with the delimiter that splits it into the
+    /// most columns.
+    fn find(head: &[u8], key: &KeyTemplate) -> Result<Header, String> {
+        let mut candidates = Vec::new();
+        for delimiter in DELIMITERS {
+            let rows = new_reader(delimiter, head)
+                .into_records()
+                .take(TITLE_ROWS_MAX);
+            for (row, cells) in rows.map_while(Result::ok).enumerate() {
+                let names = cells.iter().map(|cell| cell.trim().to_owned()).collect();
+                candidates.push(Header {
+                    delimiter,
+                    row,
+                    names,
+                });
+            }
+        }
+        candidates.sort_by_key(|it| {
+            (
+                it.check_key(key).is_err(),
+                it.row,
+                usize::MAX - it.names.len(),
+            )
+        });
+        let header = candidates.into_iter().next().ok_or("the input is empty")?;
+        header
+            .check_key(key)
+            .map_err(|reason| format!("CSV header not found: {reason}"))?;
+        let mut seen = BTreeSet::new();
+        for name in header.names.iter().filter(|name| !name.is_empty()) {
+            if !seen.insert(name) {
+                return Err(format!("duplicate column '{}' in the header", escape(name)));
+            }
+        }
+        Ok(header)
+    }
+
+    fn check_key(&self, key: &KeyTemplate) -> Result<(), String> {
+        key.fields()
+            .try_for_each(|field| find_field(&self.names, field).map(drop))
+    }
+
+    fn to_record(&self, row: &StringRecord, template: &KeyTemplate) -> Result<Record, String> {
+        if row.len() != self.names.len() {
+            return Err(format!(
+                "{} cells, but the header has {}; check the delimiters and quotes",
+                row.len(),
+                self.names.len()
+            ));
+        }
+        let cells = || self.names.iter().zip(row);
+        if cells().all(|(name, cell)| name == cell.trim()) {
+            return Err("the header is repeated".to_owned());
+        }
+        if let Some(index) = cells().position(|(name, cell)| name.is_empty() && !cell.is_empty()) {
+            return Err(format!("column {} has no name in the header", index + 1));
+        }
+        let key = template.key(&self.names, |index| Some(row[index].to_owned()))?;
+        let mut json = Vec::new();
+        serde_json::Serializer::new(&mut json)
+            .collect_map(cells().filter(|(name, _)| !name.is_empty()))
+            .expect("all map keys are strings");
+        let json = String::from_utf8(json).expect("JSON is UTF-8");
+        Ok(Record { key, json })
+    }
+}
