@@ -1,5 +1,5 @@
-// Requests to the HTTP API of the node that serves this page, and the types of its responses. All of
-// them are described in docs/reference/http.md.
+// Requests to the HTTP API of the node that serves this page, and the types of its responses. All
+// of them are described in docs/reference/http.md.
 
 /** What a node says about a request that failed: a problem document (RFC 9457). */
 export interface ProblemBody {
@@ -102,9 +102,15 @@ export interface Layout {
   partitions: number;
   replicas: number;
   nodes: { id: string; name: string; region: string }[];
-  /** For each region and each partition, the ids of its replicas. A keyspace uses the first `n` of a list. */
+  /**
+   * For each region and each partition, the ids of its replicas. A keyspace uses the first `n` of a
+   * list.
+   */
   replica_lists: Record<string, string[][]>;
-  /** The replication of each keyspace that was altered, by its id. Without `regions`, it is in all regions. */
+  /**
+   * The replication of each keyspace that was altered, by its id. Without `regions`, it is in all
+   * regions.
+   */
   altered_keyspaces?: Record<string, { n: number; regions: string[] | null }>;
 }
 
@@ -136,7 +142,13 @@ export interface Plan {
   version: number;
   /** What is staged for each node or keyspace, in words. */
   changes: Record<string, string>;
-  nodes: { name: string; machine: string; partitions: number; partitions_after: number; bytes_gained: number }[];
+  nodes: {
+    name: string;
+    machine: string;
+    partitions: number;
+    partitions_after: number;
+    bytes_gained: number;
+  }[];
   partitions_moved: number;
   bytes_moved: number;
   seconds: number;

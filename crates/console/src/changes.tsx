@@ -26,7 +26,8 @@ export function Changes() {
         <p>
           {STAGES[progress.stage]}
           {progress.paused && " Rebalancing is paused."}
-          {progress.remaining_seconds != null && ` About ${span(progress.remaining_seconds)} remaining.`}
+          {progress.remaining_seconds != null &&
+            ` About ${span(progress.remaining_seconds)} remaining.`}
         </p>
         <Stalls nodes={progress.nodes} />
         {progress.stage === "bootstrapping" && total > 0 && (
@@ -45,9 +46,7 @@ export function Changes() {
       <Staged />
       <section class="card" aria-labelledby="commands">
         <h2 id="commands">Cluster operations</h2>
-        <p>
-          Layout changes require the CLI. No data moves until the staged changes are applied.
-        </p>
+        <p>Layout changes require the CLI. No data moves until the staged changes are applied.</p>
         <Command
           what="Add a node (generates the configuration and setup commands)"
           text="quorate enroll DIR --host HOST"
@@ -65,9 +64,14 @@ export function Changes() {
 }
 
 /** One entry for each machine whose nodes all have the same key, and one for each other node. */
-function joined<Node extends { name: string; machine: string }>(all: Node[], key: (node: Node) => unknown) {
+function joined<Node extends { name: string; machine: string }>(
+  all: Node[],
+  key: (node: Node) => unknown,
+) {
   return byMachine(all).flatMap((machine) =>
-    new Set(machine.nodes.map(key)).size === 1 ? machine : machine.nodes.flatMap((node) => byMachine([node])),
+    new Set(machine.nodes.map(key)).size === 1
+      ? machine
+      : machine.nodes.flatMap((node) => byMachine([node])),
   );
 }
 
@@ -85,10 +89,14 @@ function Staged() {
   const changeOf = (node: { name: string }) => plan.changes[node.name];
   const ofNodes = joined(plan.nodes, changeOf)
     .map(({ name, nodes }) =>
-      nodes.length > 1 ? [`${name} (${nodes.length} nodes)`, changeOf(nodes[0])] : [name, plan.changes[name]],
+      nodes.length > 1
+        ? [`${name} (${nodes.length} nodes)`, changeOf(nodes[0])]
+        : [name, plan.changes[name]],
     )
     .filter(([, change]) => change);
-  const others = Object.entries(plan.changes).filter(([name]) => !plan.nodes.some((node) => node.name === name));
+  const others = Object.entries(plan.changes).filter(
+    ([name]) => !plan.nodes.some((node) => node.name === name),
+  );
   const machines = byMachine(plan.nodes);
   return (
     <section class="card" aria-labelledby="staged">
@@ -101,8 +109,8 @@ function Staged() {
         ))}
       </ul>
       <p>
-        {count(plan.partitions_moved, "partition replica")} to move, about{" "}
-        {bytes(plan.bytes_moved)}. Estimated duration: at least {span(plan.seconds)}.
+        {count(plan.partitions_moved, "partition replica")} to move, about {bytes(plan.bytes_moved)}
+        . Estimated duration: at least {span(plan.seconds)}.
       </p>
       <table>
         <thead>
@@ -119,7 +127,10 @@ function Staged() {
               <th scope="row">{name}</th>
               <td>{sum(nodes, (node) => node.partitions)}</td>
               <td>{sum(nodes, (node) => node.partitions_after)}</td>
-              <td>{nodes.some((node) => node.bytes_gained > 0) && bytes(sum(nodes, (node) => node.bytes_gained))}</td>
+              <td>
+                {nodes.some((node) => node.bytes_gained > 0) &&
+                  bytes(sum(nodes, (node) => node.bytes_gained))}
+              </td>
             </tr>
           ))}
         </tbody>
@@ -154,7 +165,9 @@ function ProgressRow({ name, nodes }: { name: string; nodes: NodeProgress[] }) {
       </>
     );
   }
-  return <Bar name={name} done={sum(nodes, (node) => node.bootstrap_partitions_done)} total={total} />;
+  return (
+    <Bar name={name} done={sum(nodes, (node) => node.bootstrap_partitions_done)} total={total} />
+  );
 }
 
 function Bar({ name, done, total }: { name: string; done: number; total: number }) {

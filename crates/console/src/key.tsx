@@ -57,7 +57,9 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
             type="button"
             class="is-dangerous"
             disabled={isBusy}
-            onClick={() => confirm(`Delete ${name} from ${bucket}?`) && act(() => remove(bucket, name, found))}
+            onClick={() =>
+              confirm(`Delete ${name} from ${bucket}?`) && act(() => remove(bucket, name, found))
+            }
           >
             Delete
           </button>
@@ -68,7 +70,9 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
           {reasonOf(error)}
         </p>
       )}
-      {lost !== undefined && <p class="error">Live updates interrupted; the value may be stale. {reasonOf(lost)}</p>}
+      {lost !== undefined && (
+        <p class="error">Live updates interrupted; the value may be stale. {reasonOf(lost)}</p>
+      )}
       {isEmpty && <p class="muted">Key not found.</p>}
       {expires && (
         <p class="muted">
@@ -78,7 +82,9 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
       {kind === "redis" ? (
         !isEmpty && (
           <>
-            <Redis value={typed as RedisValue}>{(value) => <Bytes name={name} value={value} />}</Redis>
+            <Redis value={typed as RedisValue}>
+              {(value) => <Bytes name={name} value={value} />}
+            </Redis>
             <p class="muted">Read-only: use a Redis client to modify this value.</p>
           </>
         )
@@ -145,7 +151,9 @@ function Single({ name, value, store, isBusy, onEditing }: SingleProps) {
         store({ meta: {}, ...value, type, data: encode(editor?.stored(text) ?? text) });
       }}
     >
-      <label for="value">{value ? `Value (${value.type || "no content type"})` : "New value"}</label>
+      <label for="value">
+        {value ? `Value (${value.type || "no content type"})` : "New value"}
+      </label>
       <textarea
         id="value"
         rows={Math.min(20, Math.max(3, text.split("\n").length))}
@@ -165,7 +173,8 @@ function Single({ name, value, store, isBusy, onEditing }: SingleProps) {
 
 /** An image, or the first bytes of anything else. */
 function Bytes({ name, value }: { name: string; value: Value }) {
-  // Unlike other addresses, this one has no origin. So an image that is opened in a new tab has no rights.
+  // Unlike other addresses, this one has no origin. So an image that is opened in a new tab has no
+  // rights.
   const image = useMemo(() => {
     const [type = ""] = value.type.split(";");
     return type.startsWith("image/") ? `data:${type};base64,${toBase64(value.data)}` : undefined;
@@ -178,7 +187,9 @@ function Bytes({ name, value }: { name: string; value: Value }) {
   for (let at = 0; at < Math.min(value.data.length, 512); at += 16) {
     const row = [...value.data.subarray(at, at + 16)];
     const digits = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
-    const letters = row.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
+    const letters = row
+      .map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "·"))
+      .join("");
     rows.push(`${at.toString(16).padStart(4, "0")}  ${digits.padEnd(48)} ${letters}`);
   }
   return (
@@ -204,7 +215,8 @@ function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[
   return (
     <>
       <p>
-        <strong>Concurrent writes created {values.length} siblings.</strong> Keeping one discards the others.{" "}
+        <strong>Concurrent writes created {values.length} siblings.</strong> Keeping one discards
+        the others.{" "}
         {merged
           ? "Merging stores the union, so removed items may reappear."
           : `Cannot merge automatically: ${reason}.`}
@@ -267,7 +279,8 @@ function Typed({ kind, value, context, change }: TypedProps) {
       </p>
     );
   }
-  if (kind === "map") return value === undefined ? null : <pre tabIndex={0}>{JSON.stringify(value, null, 2)}</pre>;
+  if (kind === "map")
+    return value === undefined ? null : <pre tabIndex={0}>{JSON.stringify(value, null, 2)}</pre>;
   const members = (value ?? []) as string[];
   return (
     <form
@@ -281,7 +294,11 @@ function Typed({ kind, value, context, change }: TypedProps) {
         {members.slice(0, ITEMS_SHOWN).map((member) => (
           <li key={member}>
             {member}
-            <button type="button" aria-label={`Remove ${member}`} onClick={() => change({ remove: [member], context })}>
+            <button
+              type="button"
+              aria-label={`Remove ${member}`}
+              onClick={() => change({ remove: [member], context })}
+            >
               ×
             </button>
           </li>
@@ -291,7 +308,11 @@ function Typed({ kind, value, context, change }: TypedProps) {
         <p class="muted">{count(members.length - ITEMS_SHOWN, "more element")} not shown.</p>
       )}
       <label for="element">New element</label>
-      <input id="element" value={element} onInput={(event) => setElement(event.currentTarget.value)} />
+      <input
+        id="element"
+        value={element}
+        onInput={(event) => setElement(event.currentTarget.value)}
+      />
       <button type="submit">Add</button>
     </form>
   );
@@ -312,8 +333,11 @@ function Where({
   const ask = async () => setExplained(await askAll(bucket, name));
   useEffect(() => run(ask), [writes]);
   if (!explained) return error === undefined ? null : <p class="error">{reasonOf(error)}</p>;
-  const responses = explained.replicas.map((replica) => replica.steps.findLast((step) => step.kind !== "read_sent"));
-  const versionOf = (response: (typeof responses)[number]) => (response?.kind === "record" ? response.dots.join() : undefined);
+  const responses = explained.replicas.map((replica) =>
+    replica.steps.findLast((step) => step.kind !== "read_sent"),
+  );
+  const versionOf = (response: (typeof responses)[number]) =>
+    response?.kind === "record" ? response.dots.join() : undefined;
   const first = responses.map(versionOf).find((dots) => dots);
   const holds = (at: number) => {
     const [replica, response] = [explained.replicas[at], responses[at]];
@@ -350,7 +374,9 @@ function Where({
               <th scope="row">{replica.node}</th>
               <td>{replica.region}</td>
               <td>{holds(at)}</td>
-              <td>{replica.steps.length > 1 ? millis((replica.steps.at(-1)?.at_us ?? 0) / 1000) : ""}</td>
+              <td>
+                {replica.steps.length > 1 ? millis((replica.steps.at(-1)?.at_us ?? 0) / 1000) : ""}
+              </td>
             </tr>
           ))}
         </tbody>

@@ -31,7 +31,10 @@ export function Keys({ bucket, name, overview, layout }: KeysProps) {
           name={name}
           onChange={() => setChanges((number) => number + 1)}
         >
-          {(partition) => layout && overview && <Ring layout={layout} nodes={overview.nodes} partition={partition} />}
+          {(partition) =>
+            layout &&
+            overview && <Ring layout={layout} nodes={overview.nodes} partition={partition} />
+          }
         </KeyView>
       )}
     </div>
@@ -40,7 +43,10 @@ export function Keys({ bucket, name, overview, layout }: KeysProps) {
 
 const OPENED = "quorate-buckets";
 
-/** The buckets that were opened in this browser, with the current one. They help readers who may not list buckets. */
+/**
+ * The buckets that were opened in this browser, with the current one. They help readers who may not
+ * list buckets.
+ */
 function openedBuckets(current: string): string[] {
   const before = JSON.parse(localStorage.getItem(OPENED) ?? "[]") as string[];
   if (!current || before.includes(current)) return before;
@@ -53,13 +59,16 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
   const [buckets, setBuckets] = useState<Bucket[]>();
   const [search, setSearch] = useState("");
   const [load, , error] = useAction();
-  useEffect(() => load(async () => setBuckets((await get<{ buckets: Bucket[] }>("/v1/buckets")).buckets)), [changes]);
+  useEffect(
+    () => load(async () => setBuckets((await get<{ buckets: Bucket[] }>("/v1/buckets")).buckets)),
+    [changes],
+  );
   const opened = openedBuckets(current).map((name) => ({ name, kind: "multi-value" }));
   const listed = buckets ?? opened;
   // A bucket is listed once it has been written to, so the current one may be missing.
   const isNew = current && !listed.some((bucket) => bucket.name === current);
-  const found = [...(isNew ? [{ name: current, kind: "multi-value" }] : []), ...listed].filter((bucket) =>
-    bucket.name.includes(search),
+  const found = [...(isNew ? [{ name: current, kind: "multi-value" }] : []), ...listed].filter(
+    (bucket) => bucket.name.includes(search),
   );
   const isLinearizable = (name: string) =>
     buckets?.some((bucket) => bucket.name === name && bucket.consistency === "linearizable");
@@ -86,8 +95,12 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
         )}
         {found.slice(0, SHOWN_MAX).map((bucket) => (
           <li key={bucket.name}>
-            <a href={linkTo("keys", bucket.name)} aria-current={bucket.name === current ? "true" : undefined}>
-              {bucket.name} <span class="muted">{bucket.kind === "multi-value" ? "" : bucket.kind}</span>
+            <a
+              href={linkTo("keys", bucket.name)}
+              aria-current={bucket.name === current ? "true" : undefined}
+            >
+              {bucket.name}{" "}
+              <span class="muted">{bucket.kind === "multi-value" ? "" : bucket.kind}</span>
               {isLinearizable(bucket.name) && <span class="muted"> linearizable</span>}
             </a>
             {bucket.name === properties?.name && (
@@ -99,7 +112,9 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
           </li>
         ))}
       </ul>
-      {found.length > SHOWN_MAX && <p class="muted">{found.length - SHOWN_MAX} more; refine the search.</p>}
+      {found.length > SHOWN_MAX && (
+        <p class="muted">{found.length - SHOWN_MAX} more; refine the search.</p>
+      )}
       <p class="muted">Enter a bucket name. New buckets appear after the first write.</p>
     </section>
   );
@@ -128,7 +143,9 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
         ...(prefix && { prefix }),
         ...(after && { after }),
       });
-      const part = await get<{ keys: string[]; next: string | null }>(`${paths.keys(bucket)}?${query}`);
+      const part = await get<{ keys: string[]; next: string | null }>(
+        `${paths.keys(bucket)}?${query}`,
+      );
       // The reader may have typed more since, or have left.
       if (latest.current !== own) return;
       found.push(...part.keys);
@@ -166,7 +183,10 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
         )}
         {keys.map((key) => (
           <li key={key}>
-            <a href={linkTo("keys", bucket, key)} aria-current={key === current ? "true" : undefined}>
+            <a
+              href={linkTo("keys", bucket, key)}
+              aria-current={key === current ? "true" : undefined}
+            >
               {key}
             </a>
           </li>

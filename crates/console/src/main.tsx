@@ -58,7 +58,11 @@ function App() {
           {Object.entries(PAGES)
             .filter(([name]) => name !== "try" || hasExperiments)
             .map(([name, title]) => (
-              <a key={name} href={linkTo(name)} aria-current={name === current ? "page" : undefined}>
+              <a
+                key={name}
+                href={linkTo(name)}
+                aria-current={name === current ? "page" : undefined}
+              >
                 {title}
               </a>
             ))}
@@ -83,7 +87,9 @@ function App() {
             {!(error instanceof Problem) && overview && <OtherConsoles overview={overview} />}
           </section>
         )}
-        {current === "keys" && <Keys bucket={bucket} name={key} overview={overview} layout={layout} />}
+        {current === "keys" && (
+          <Keys bucket={bucket} name={key} overview={overview} layout={layout} />
+        )}
         {current === "cluster" && now && <Cluster overview={now} layout={layout} />}
         {current === "traffic" && now && <Traffic overview={now} history={history} />}
         {current === "regions" && now && <Regions overview={now} />}
@@ -92,7 +98,8 @@ function App() {
       </main>
       {now && (
         <footer>
-          Served by {now.served_by}. All data is also available through the <a href="/openapi.json">HTTP API</a>.
+          Served by {now.served_by}. All data is also available through the{" "}
+          <a href="/openapi.json">HTTP API</a>.
         </footer>
       )}
     </>
@@ -101,7 +108,9 @@ function App() {
 
 /** Every node has this page, so another one can take over. */
 function OtherConsoles({ overview }: { overview: Overview }) {
-  const up = overview.nodes.filter((node) => node.name !== overview.served_by && node.state === "up");
+  const up = overview.nodes.filter(
+    (node) => node.name !== overview.served_by && node.state === "up",
+  );
   const others = byMachine(up).map((machine) => machine.nodes[0]);
   if (others.length === 0) return null;
   return (
@@ -147,7 +156,8 @@ function SignIn({ why }: { why: unknown }) {
         />
         <button type="submit">Sign in</button>
         <p class="muted">
-          Create a token with <code>quorate access create</code>. The token is stored until you close this tab.
+          Create a token with <code>quorate access create</code>. The token is stored until you
+          close this tab.
         </p>
       </form>
     </main>

@@ -27,15 +27,24 @@ function bytesOf(text: string): Value["data"] {
 /** The name of the type, the name of an item, the headings, and a row for each item. */
 function tableOf({ hash, set, list, zset }: RedisValue): [string, string, string[], string[][]] {
   if (hash) return ["hash", "field", ["Field", "Value"], Object.entries(hash)];
-  if (list) return ["list", "element", ["Index", "Element"], list.map((text, at) => [String(at), text])];
+  if (list)
+    return ["list", "element", ["Index", "Element"], list.map((text, at) => [String(at), text])];
   if (!zset) return ["set", "element", ["Element"], (set ?? []).map((text) => [text])];
   const number = (score: string) => Number(score.replace("inf", "Infinity"));
-  const rows = Object.entries(zset).sort(([a, x], [b, y]) => number(x) - number(y) || (a < b ? -1 : 1));
+  const rows = Object.entries(zset).sort(
+    ([a, x], [b, y]) => number(x) - number(y) || (a < b ? -1 : 1),
+  );
   return ["sorted set", "member", ["Member", "Score"], rows];
 }
 
 /** `children` draws a string that is not text. */
-export function Redis({ value, children }: { value: RedisValue; children: (bytes: Value) => ComponentChildren }) {
+export function Redis({
+  value,
+  children,
+}: {
+  value: RedisValue;
+  children: (bytes: Value) => ComponentChildren;
+}) {
   if (value.string !== undefined) {
     const bytes = { type: "", meta: {}, data: bytesOf(value.string) };
     const text = decode(bytes);

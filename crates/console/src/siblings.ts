@@ -6,17 +6,24 @@ import { decode, encode, isJson, tokensOf } from "./text";
 
 type Json = null | boolean | number | string | Json[] | { [name: string]: Json };
 
-/** Texts with more differences are not compared, because the time grows with the square of their number. */
+/**
+ * Texts with more differences are not compared, because the time grows with the square of their
+ * number.
+ */
 const LIMIT = { maxEditLength: 300 };
 
-/** The parts of `to`, and whether each is missing in `from`. If the texts differ too much, no part is marked. */
+/**
+ * The parts of `to`, and whether each is missing in `from`. If the texts differ too much, no part
+ * is marked.
+ */
 export function compare(from: string, to: string): { value: string; added: boolean }[] {
   const parts = diffWordsWithSpace(from, to, LIMIT) ?? diffLines(from, to, LIMIT);
   return parts?.filter((part) => !part.removed) ?? [{ value: to, added: false }];
 }
 
 /** The union of all siblings, or the reason why they cannot be merged. */
-export type MergeResult = { value: Value; reason?: undefined } | { value?: undefined; reason: string };
+export type MergeResult =
+  { value: Value; reason?: undefined } | { value?: undefined; reason: string };
 
 class MergeError extends Error {}
 
@@ -28,7 +35,9 @@ export function merge(values: Value[]): MergeResult {
   try {
     return { value: union(values) };
   } catch (error) {
-    return { reason: error instanceof MergeError ? error.message : "invalid or too deeply nested JSON" };
+    return {
+      reason: error instanceof MergeError ? error.message : "invalid or too deeply nested JSON",
+    };
   }
 }
 
@@ -42,7 +51,9 @@ function union(values: Value[]): Value {
   return {
     type: values[0]?.type ?? "",
     data: encode(text),
-    meta: values.map((value) => value.meta).reduce((a, b) => mergeJson(a, b, ["metadata"]) as Value["meta"]),
+    meta: values
+      .map((value) => value.meta)
+      .reduce((a, b) => mergeJson(a, b, ["metadata"]) as Value["meta"]),
     // The last of them, or never.
     expires: expiries.includes(undefined) ? undefined : expiries.sort().at(-1),
   };
@@ -62,8 +73,11 @@ function mergeTexts([first = "", ...others]: string[]): string {
 function mergeJsonTexts(texts: string[]): string {
   // Numbers of more than 53 bits would lose digits.
   const isExact = (token: string) => !/^[-\d]/.test(token) || String(Number(token)) === token;
-  if (!texts.every((text) => tokensOf(text).every(isExact))) throw new MergeError("numeric precision would be lost");
-  return JSON.stringify(texts.map((text) => JSON.parse(text) as Json).reduce((a, b) => mergeJson(a, b, [])));
+  if (!texts.every((text) => tokensOf(text).every(isExact)))
+    throw new MergeError("numeric precision would be lost");
+  return JSON.stringify(
+    texts.map((text) => JSON.parse(text) as Json).reduce((a, b) => mergeJson(a, b, [])),
+  );
 }
 
 function mergeJson(one: Json, other: Json, path: string[]): Json {

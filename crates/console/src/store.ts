@@ -1,6 +1,16 @@
 // Reads, follows and writes one key.
 
-import { type Bucket, type Explanation, type Kind, Problem, type ProblemBody, get, now, paths, send } from "./api";
+import {
+  type Bucket,
+  type Explanation,
+  type Kind,
+  Problem,
+  type ProblemBody,
+  get,
+  now,
+  paths,
+  send,
+} from "./api";
 import { encode } from "./text";
 import { watch } from "./watch";
 
@@ -49,7 +59,9 @@ interface Result {
 /** Keeps the digits of numbers that JavaScript would round. `JSON.stringify` writes them again. */
 function exact(_: string, value: unknown, context?: { source?: string }): unknown {
   const source = context?.source;
-  return typeof value === "number" && source && String(value) !== source ? JSON.rawJSON(source) : value;
+  return typeof value === "number" && source && String(value) !== source
+    ? JSON.rawJSON(source)
+    : value;
 }
 
 /** A batch with one operation. Unlike an address, it can name every key, and has all metadata. */
@@ -89,7 +101,8 @@ export async function read(bucket: string, key: string): Promise<Found> {
 function foundIn(kind: Kind, result: Result): Found {
   const values = (result.siblings ?? []).map((sibling) => ({
     type: sibling.content_type ?? "",
-    data: sibling.value === undefined ? fromBase64(sibling.value_base64 ?? "") : encode(sibling.value),
+    data:
+      sibling.value === undefined ? fromBase64(sibling.value_base64 ?? "") : encode(sibling.value),
     meta: sibling.meta ?? {},
     expires: sibling.expires,
   }));
@@ -130,12 +143,21 @@ const fromBase64 = (text: string) => Uint8Array.from(atob(text), (letter) => let
 export function toBase64(data: Uint8Array): string {
   let text = "";
   // A call takes a limited number of arguments.
-  for (let at = 0; at < data.length; at += 8192) text += String.fromCharCode(...data.subarray(at, at + 8192));
+  for (let at = 0; at < data.length; at += 8192)
+    text += String.fromCharCode(...data.subarray(at, at + 8192));
   return btoa(text);
 }
 
-/** Replaces the values that the context covers. Keeps the expiry time and the metadata of `value`. */
-export async function put(bucket: string, key: string, context: string, value: Value, isNew: boolean) {
+/**
+ * Replaces the values that the context covers. Keeps the expiry time and the metadata of `value`.
+ */
+export async function put(
+  bucket: string,
+  key: string,
+  context: string,
+  value: Value,
+  isNew: boolean,
+) {
   const left = value.expires && Math.ceil((Date.parse(value.expires) - now()) / 1000);
   const ttl = left ? `${Math.max(1, left)}s` : "none";
   const result = await batch({
@@ -162,7 +184,11 @@ export async function remove(bucket: string, key: string, { context }: Found) {
 }
 
 /** Asks all replicas for a key. Returns what each of them responded. */
-export async function askAll(bucket: string, key: string, r = "all"): Promise<Explanation | undefined> {
+export async function askAll(
+  bucket: string,
+  key: string,
+  r = "all",
+): Promise<Explanation | undefined> {
   const query = `?explain=true&r=${r}&sloppy=false&timeout=2s`;
   const { error, explain } = await batch({ op: "get", bucket, key }, query);
   // The coordinator rejects r=all if it cannot reach a replica. Ask the reachable ones instead.

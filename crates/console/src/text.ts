@@ -1,11 +1,13 @@
-// Values as text. An edit changes only what the reader has changed: line ends, long numbers and spaces stay as they
-// were stored.
+// Values as text. An edit changes only what the user has changed: line ends, long numbers and
+// spaces stay as they were stored.
 
 import type { Value } from "./store";
 
 /** Longer values are not edited. */
 const EDITED_BYTES_MAX = 256 * 1024;
-/** JSON that is nested deeper is shown as it is, because its indentation would take too much memory. */
+/**
+ * JSON that is nested deeper is shown as it is, because its indentation would take too much memory.
+ */
 const INDENTED_MAX = 40;
 
 export function isJson(type: string): boolean {
@@ -23,11 +25,15 @@ export function mistakeIn(json: string): string | undefined {
 }
 
 /** The tokens of valid JSON, exactly as they were written. */
-export const tokensOf = (json: string) => json.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
+export const tokensOf = (json: string) =>
+  json.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
 
 export const encode = (text: string) => new TextEncoder().encode(text) as Uint8Array<ArrayBuffer>;
 
-/** The value as text, with its byte order mark. `undefined` if it is not text, or if it is too long to edit. */
+/**
+ * The value as text, with its byte order mark. `undefined` if it is not text, or if it is too long
+ * to edit.
+ */
 export function decode(value: Value): string | undefined {
   if (value.data.length > EDITED_BYTES_MAX || value.type.startsWith("image/")) return undefined;
   try {
@@ -97,7 +103,8 @@ function withOtherEnds(text: string): Editable {
     // Replace only the part between the first and the last difference.
     let [start, oldEnd, newEnd] = [0, shown.length, edited.length];
     while (start < Math.min(oldEnd, newEnd) && shown[start] === edited[start]) start++;
-    while (Math.min(oldEnd, newEnd) > start && shown[oldEnd - 1] === edited[newEnd - 1]) (oldEnd--, newEnd--);
+    while (Math.min(oldEnd, newEnd) > start && shown[oldEnd - 1] === edited[newEnd - 1])
+      (oldEnd--, newEnd--);
     const changed = edited.slice(start, newEnd).replaceAll("\n", lineEnd);
     return text.slice(0, placeOf(start)) + changed + text.slice(placeOf(oldEnd));
   };

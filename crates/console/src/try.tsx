@@ -32,7 +32,10 @@ export function Try({ overview }: { overview: Overview }) {
       // Another page may have changed something else.
       const now = await get<Experiment>(PATH);
       const others = now[what].filter((other) => other !== name);
-      const wanted = { ...now, [what]: experiment[what].includes(name) ? others : [...others, name] };
+      const wanted = {
+        ...now,
+        [what]: experiment[what].includes(name) ? others : [...others, name],
+      };
       const headers = { "content-type": "application/json" };
       const response = await send(PATH, { method: "PUT", headers, body: JSON.stringify(wanted) });
       setExperiment((await response.json()) as Experiment);
@@ -47,9 +50,9 @@ export function Try({ overview }: { overview: Overview }) {
       <section class="card" aria-labelledby="stop">
         <h1 id="stop">Stop a node</h1>
         <p>
-          Then <a href={linkTo("keys", "try", "hello")}>write a key</a>. Reads and writes succeed while a majority of
-          replicas is reachable, so stop one of three nodes. After a restart, the node catches up, as the key's
-          “Replicas” table shows.
+          Then <a href={linkTo("keys", "try", "hello")}>write a key</a>. Reads and writes succeed
+          while a majority of replicas is reachable, so stop one of three nodes. After a restart,
+          the node catches up, as the key's “Replicas” table shows.
         </p>
         <div class="switches">
           {overview.nodes.map((node) => (
@@ -70,7 +73,8 @@ export function Try({ overview }: { overview: Overview }) {
         <section class="card" aria-labelledby="cut">
           <h2 id="cut">Isolate a region</h2>
           <p>
-            Both sides keep serving requests. <a href={linkTo("regions")}>Regions</a> shows the replication lag.
+            Both sides keep serving requests. <a href={linkTo("regions")}>Regions</a> shows the
+            replication lag.
           </p>
           <div class="switches">
             {overview.regions.map((region) => (
@@ -129,7 +133,10 @@ function Concurrent() {
   return (
     <section class="card" aria-labelledby="concurrent">
       <h2 id="concurrent">Create a write conflict</h2>
-      <p>Two clients read the same value and overwrite it concurrently. Quorate keeps both writes as siblings.</p>
+      <p>
+        Two clients read the same value and overwrite it concurrently. Quorate keeps both writes as
+        siblings.
+      </p>
       <form
         class="clients"
         onSubmit={(event) => {

@@ -78,7 +78,15 @@ export class Cluster {
     cluster.env = { ...Object.fromEntries(ownEnv), ...openSettings, ...settings };
     cluster.dir = await mkdtemp(`${tmpdir()}/quorate-console-`);
     const base = (await freePorts(nodes)) - 1;
-    await cluster.run("init", `${cluster.dir}/c`, "--nodes", nodes, "--base-port", base, ...options);
+    await cluster.run(
+      "init",
+      `${cluster.dir}/c`,
+      "--nodes",
+      nodes,
+      "--base-port",
+      base,
+      ...options,
+    );
     cluster.urls = Array.from({ length: nodes }, (_, at) => `http://127.0.0.1:${base + at + 1}`);
     cluster.urls.forEach((_, at) => cluster.startNode(at));
     await Promise.all(cluster.urls.map((url) => until(`${url} is ready`, () => isReady(url))));
@@ -94,7 +102,10 @@ export class Cluster {
 
   startNode(at) {
     const config = `${this.dir}/c/node-${at + 1}.toml`;
-    this.nodes[at] = spawn(binary, ["server", "--config", config], { env: this.env, stdio: "ignore" });
+    this.nodes[at] = spawn(binary, ["server", "--config", config], {
+      env: this.env,
+      stdio: "ignore",
+    });
   }
 
   async killNode(at) {
@@ -134,7 +145,9 @@ function browserPath() {
       // It is not there.
     }
   }
-  throw new Error("Chromium is not installed: install it, or set CHROMIUM to the path of a Chromium browser");
+  throw new Error(
+    "Chromium is not installed: install it, or set CHROMIUM to the path of a Chromium browser",
+  );
 }
 
 export function startBrowser() {
@@ -156,9 +169,15 @@ export async function storeExamples(url) {
   ]) {
     await send("PUT", name, JSON.stringify({ kind }), json);
   }
-  await send("PUT", "carts/keys/bob", JSON.stringify({ items: ["bread", "jam"], paid: true }), json);
+  await send(
+    "PUT",
+    "carts/keys/bob",
+    JSON.stringify({ items: ["bread", "jam"], paid: true }),
+    json,
+  );
   await send("PUT", "carts/keys/notes", "bring a bag", { "content-type": "text/plain" });
-  const picture = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 40 20"><rect width="40" height="20" rx="4" fill="#0a6a6d"/></svg>`;
+  const shape = '<rect width="40" height="20" rx="4" fill="#0a6a6d"/>';
+  const picture = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 40 20">${shape}</svg>`;
   await send("PUT", "carts/keys/logo", picture, { "content-type": "image/svg+xml" });
   const bytes = new Uint8Array(600).map((_, at) => at);
   await send("PUT", "carts/keys/bytes", bytes, { "content-type": "application/octet-stream" });
