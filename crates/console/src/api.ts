@@ -18,6 +18,9 @@ export class Problem extends Error {
   }
 }
 
+/** Input that the console rejects without sending it. */
+export class InputError extends Error {}
+
 export type NodeState = "up" | "not_ready" | "partitioned" | "down";
 
 export interface NodeOverview {
@@ -243,7 +246,7 @@ export function isUnreachable(overview: Overview, region: string): boolean {
 
 /** What to tell the reader about a failed request. */
 export function reasonOf(error: unknown): string {
-  if (error instanceof Problem) return error.message;
+  if (error instanceof Problem || error instanceof InputError) return error.message;
   return "Node unreachable. Reconnecting automatically.";
 }
 

@@ -6,7 +6,7 @@ import { type Explanation, type TypedKind, now, reasonOf } from "./api";
 import { useAction, useIsVisible } from "./hooks";
 import { ITEMS_SHOWN, Redis, type RedisValue } from "./redis";
 import { compare, merge } from "./siblings";
-import type { Found, Value } from "./store";
+import type { Content, Found, Value } from "./store";
 import { askAll, change, follow, isTyped, put, read, remove, toBase64 } from "./store";
 import { editable, encode, isJson, mistakeIn } from "./text";
 import { bytes, count, millis, span } from "./words";
@@ -47,7 +47,8 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
       setWrites((number) => number + 1);
       onChange();
     });
-  const store = (value: Value) => act(() => put(bucket, name, context, value, isEmpty));
+  const store = (content: Content, sources = values) =>
+    act(() => put(bucket, name, found, { content, sources }));
   return (
     <section class="card key" aria-labelledby="key" aria-busy={isBusy}>
       <header>
@@ -127,7 +128,7 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
 interface StoreProps {
   /** The key. */
   name: string;
-  store: (value: Value) => void;
+  store: (content: Content, sources?: Value[]) => void;
   isBusy: boolean;
 }
 
@@ -172,7 +173,7 @@ function Single({ name, value, store, isBusy, onEditing }: SingleProps) {
 }
 
 /** An image, or the first bytes of anything else. */
-function Bytes({ name, value }: { name: string; value: Value }) {
+function Bytes({ name, value }: { name: string; value: Content }) {
   // Unlike other addresses, this one has no origin. So an image that is opened in a new tab has no
   // rights.
   const image = useMemo(() => {
@@ -229,7 +230,7 @@ function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[
             ) : (
               <Difference from={texts[at ? 0 : 1]} to={texts[at]} />
             )}
-            <button type="button" disabled={isBusy} onClick={() => store(value)}>
+            <button type="button" disabled={isBusy} onClick={() => store(value, [value])}>
               Keep this sibling
             </button>
           </article>

@@ -1,7 +1,7 @@
 // The value of a Redis client.
 
 import type { ComponentChildren } from "preact";
-import type { Value } from "./store";
+import type { Content } from "./store";
 import { decode, encode } from "./text";
 import { count } from "./words";
 
@@ -18,7 +18,7 @@ export interface RedisValue {
 export const ITEMS_SHOWN = 1000;
 
 /** The bytes that a text stands for. Bytes that are not text are `\x` and hexadecimal digits. */
-function bytesOf(text: string): Value["data"] {
+function bytesOf(text: string): Content["data"] {
   if (!text.startsWith("\\x")) return encode(text);
   const byte = (_: number, at: number) => parseInt(text.slice(2 * at + 2, 2 * at + 4), 16);
   return new Uint8Array(text.length / 2 - 1).map(byte);
@@ -43,7 +43,7 @@ export function Redis({
   children,
 }: {
   value: RedisValue;
-  children: (bytes: Value) => ComponentChildren;
+  children: (bytes: Content) => ComponentChildren;
 }) {
   if (value.string !== undefined) {
     const bytes = { type: "", meta: {}, data: bytesOf(value.string) };

@@ -1,7 +1,7 @@
 // Compares and merges the siblings of a key.
 
 import { diffLines, diffWordsWithSpace } from "diff";
-import type { Value } from "./store";
+import type { Content } from "./store";
 import { decode, encode, isJson, tokensOf } from "./text";
 
 type Json = null | boolean | number | string | Json[] | { [name: string]: Json };
@@ -23,7 +23,7 @@ export function compare(from: string, to: string): { value: string; added: boole
 
 /** The union of all siblings, or the reason why they cannot be merged. */
 export type MergeResult =
-  { value: Value; reason?: undefined } | { value?: undefined; reason: string };
+  { value: Content; reason?: undefined } | { value?: undefined; reason: string };
 
 class MergeError extends Error {}
 
@@ -31,7 +31,7 @@ class MergeError extends Error {}
  * Computes the union of siblings: all fields of JSON objects, all elements of arrays, and all lines of other
  * texts. It never chooses between conflicting values, because only the application knows which one is right.
  */
-export function merge(values: Value[]): MergeResult {
+export function merge(values: Content[]): MergeResult {
   try {
     return { value: union(values) };
   } catch (error) {
@@ -41,21 +41,18 @@ export function merge(values: Value[]): MergeResult {
   }
 }
 
-function union(values: Value[]): Value {
+function union(values: Content[]): Content {
   const texts = values.map(decode).filter((text) => text !== undefined);
   const kinds = new Set(values.map((value) => isJson(value.type)));
   if (texts.length < values.length) throw new MergeError("a value is binary or too large");
   if (kinds.size > 1) throw new MergeError("content type mismatch");
   const text = kinds.has(true) ? mergeJsonTexts(texts) : mergeTexts(texts);
-  const expiries = values.map((value) => value.expires);
   return {
     type: values[0]?.type ?? "",
     data: encode(text),
     meta: values
       .map((value) => value.meta)
-      .reduce((a, b) => mergeJson(a, b, ["metadata"]) as Value["meta"]),
-    // The last of them, or never.
-    expires: expiries.includes(undefined) ? undefined : expiries.sort().at(-1),
+      .reduce((a, b) => mergeJson(a, b, ["metadata"]) as Content["meta"]),
   };
 }
 

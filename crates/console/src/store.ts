@@ -7,18 +7,35 @@ import {
   Problem,
   type ProblemBody,
   get,
-  now,
   paths,
   send,
 } from "./api";
+import { inheritedTtl } from "./expiry";
 import { encode } from "./text";
 import { watch } from "./watch";
 
-export interface Value {
+/** What a put stores, apart from the TTL. */
+export interface Content {
+  /** The content type, or an empty string if there is none. */
   type: string;
   data: Uint8Array<ArrayBuffer>;
   meta: Record<string, string>;
-  expires?: string | undefined;
+}
+
+/** A stored value. */
+export interface Value extends Content {
+  /** Identifies the write that created the value. A TTL update does not change it. */
+  dot: string;
+  expires: string | undefined;
+}
+
+/** A value to store in place of the ones that the user has seen. */
+export interface Edit {
+  content: Content;
+  /** The values that the content is derived from. Empty for a new key. */
+  sources: Value[];
+  /** The TTL that the user entered, if any. */
+  ttl?: string;
 }
 
 /** What a key has: plain values, or a counter, set or map, or nothing. */
@@ -35,6 +52,7 @@ export interface Found {
 export const isTyped = (kind: Kind) => kind !== "multi-value" && kind !== "lww";
 
 interface Sibling {
+  dot: string;
   /** The value if it is text. All others are in base64. */
   value?: string;
   value_base64?: string;
@@ -104,6 +122,7 @@ function foundIn(kind: Kind, result: Result): Found {
     data:
       sibling.value === undefined ? fromBase64(sibling.value_base64 ?? "") : encode(sibling.value),
     meta: sibling.meta ?? {},
+    dot: sibling.dot,
     expires: sibling.expires,
   }));
   const expires = values.length === 1 ? values[0]?.expires : result.expires;
@@ -149,27 +168,27 @@ export function toBase64(data: Uint8Array): string {
 }
 
 /**
- * Replaces the values that the context covers. Keeps the expiry time and the metadata of `value`.
+ * Replaces the values in `seen`. Without a TTL in the edit, the key keeps its current expiry time,
+ * and a new key gets the default of its bucket.
  */
-export async function put(
-  bucket: string,
-  key: string,
-  context: string,
-  value: Value,
-  isNew: boolean,
-) {
-  const left = value.expires && Math.ceil((Date.parse(value.expires) - now()) / 1000);
-  const ttl = left ? `${Math.max(1, left)}s` : "none";
+export async function put(bucket: string, key: string, seen: Found, edit: Edit) {
+  let expiry = {};
+  if (edit.ttl) {
+    expiry = { ttl: edit.ttl };
+  } else if (edit.sources.length > 0) {
+    const current = await read(bucket, key);
+    expiry = inheritedTtl(edit.sources, seen.values, current.values);
+  }
+  const { type, meta, data } = edit.content;
   const result = await batch({
     op: "put",
     bucket,
     key,
-    context,
-    ...(value.type && { content_type: value.type }),
-    meta: value.meta,
-    value_base64: toBase64(value.data),
-    // A new value gets the lifetime that is usual in its bucket.
-    ...(!isNew && { ttl }),
+    context: seen.context,
+    ...(type && { content_type: type }),
+    meta,
+    value_base64: toBase64(data),
+    ...expiry,
   });
   check(result);
 }

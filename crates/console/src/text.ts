@@ -1,7 +1,7 @@
 // Values as text. An edit changes only what the user has changed: line ends, long numbers and
 // spaces stay as they were stored.
 
-import type { Value } from "./store";
+import type { Content } from "./store";
 
 /** Longer values are not edited. */
 const EDITED_BYTES_MAX = 256 * 1024;
@@ -34,7 +34,7 @@ export const encode = (text: string) => new TextEncoder().encode(text) as Uint8A
  * The value as text, with its byte order mark. `undefined` if it is not text, or if it is too long
  * to edit.
  */
-export function decode(value: Value): string | undefined {
+export function decode(value: Content): string | undefined {
   if (value.data.length > EDITED_BYTES_MAX || value.type.startsWith("image/")) return undefined;
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value.data);
@@ -52,7 +52,7 @@ export interface Editable {
 }
 
 /** The value as a text for the editor. `undefined` if it cannot be edited. */
-export function editable(value: Value): Editable | undefined {
+export function editable(value: Content): Editable | undefined {
   const whole = decode(value);
   if (whole === undefined) return undefined;
   const text = whole.replace(/^\uFEFF/, "");
