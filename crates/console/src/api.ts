@@ -1,6 +1,8 @@
 // Requests to the HTTP API of the node that serves this page, and the types of its responses. All
 // of them are described in docs/reference/http.md.
 
+import { accessToken } from "./session";
+
 /** What a node says about a request that failed: a problem document (RFC 9457). */
 export interface ProblemBody {
   type: string;
@@ -186,17 +188,8 @@ export interface Explanation {
   }[];
 }
 
-const TOKEN = "quorate-token";
-
 /** This event follows a request that failed with status 401. Its `detail` is the `Problem`. */
 export const SIGN_IN = "sign-in";
-
-/** The access token of this tab. The browser forgets it with the tab. */
-export const accessToken = {
-  get: () => sessionStorage.getItem(TOKEN),
-  set: (token: string) => sessionStorage.setItem(TOKEN, token),
-  clear: () => sessionStorage.removeItem(TOKEN),
-};
 
 /** How far the node's clock is ahead of the browser's, in milliseconds. */
 let ahead = 0;
@@ -207,7 +200,7 @@ export const now = () => Date.now() + ahead;
 /** Sends a request. Several values of a key (status 300) are no error. */
 export async function send(path: string, init: RequestInit = {}): Promise<Response> {
   const headers = new Headers(init.headers);
-  const token = accessToken.get();
+  const token = accessToken();
   if (token) headers.set("authorization", `Bearer ${token}`);
   const response = await fetch(path, { ...init, headers, cache: "no-store" });
   const difference = Date.parse(response.headers.get("date") ?? "") - Date.now();

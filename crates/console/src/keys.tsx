@@ -5,6 +5,7 @@ import { type Bucket, type Layout, type Overview, get, paths, reasonOf } from ".
 import { linkTo, useAction } from "./hooks";
 import { KeyView } from "./key";
 import { Ring } from "./ring";
+import { recentBuckets, rememberBucket } from "./session";
 
 /** Lists longer than this are cut, and the reader searches instead. */
 const SHOWN_MAX = 200;
@@ -41,20 +42,6 @@ export function Keys({ bucket, name, overview, layout }: KeysProps) {
   );
 }
 
-const OPENED = "quorate-buckets";
-
-/**
- * The buckets that were opened in this browser, with the current one. They help readers who may not
- * list buckets.
- */
-function openedBuckets(current: string): string[] {
-  const before = JSON.parse(localStorage.getItem(OPENED) ?? "[]") as string[];
-  if (!current || before.includes(current)) return before;
-  const opened = [current, ...before].slice(0, 20);
-  localStorage.setItem(OPENED, JSON.stringify(opened));
-  return opened;
-}
-
 function Buckets({ current, changes }: { current: string; changes: number }) {
   const [buckets, setBuckets] = useState<Bucket[]>();
   const [search, setSearch] = useState("");
@@ -63,7 +50,8 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
     () => load(async () => setBuckets((await get<{ buckets: Bucket[] }>("/v1/buckets")).buckets)),
     [changes],
   );
-  const opened = openedBuckets(current).map((name) => ({ name, kind: "multi-value" }));
+  if (current) rememberBucket(current);
+  const opened = recentBuckets().map((name) => ({ name, kind: "multi-value" }));
   const listed = buckets ?? opened;
   // A bucket is listed once it has been written to, so the current one may be missing.
   const isNew = current && !listed.some((bucket) => bucket.name === current);

@@ -2,13 +2,14 @@
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { type Layout, type Overview, Problem, SIGN_IN, accessToken, reasonOf } from "./api";
+import { type Layout, type Overview, Problem, SIGN_IN, reasonOf } from "./api";
 import { Changes } from "./changes";
 import { Cluster } from "./cluster";
 import { linkTo, usePolled, useRoute } from "./hooks";
 import { Keys } from "./keys";
 import { byMachine } from "./machines";
 import { Regions } from "./regions";
+import { accessToken, removeLegacyStorage, signIn, signOut } from "./session";
 import { Traffic, useHistory } from "./traffic";
 import { Try, useHasExperiments } from "./try";
 
@@ -67,14 +68,8 @@ function App() {
               </a>
             ))}
         </nav>
-        {accessToken.get() && (
-          <button
-            type="button"
-            onClick={() => {
-              accessToken.clear();
-              location.reload();
-            }}
-          >
+        {accessToken() && (
+          <button type="button" onClick={signOut}>
             Sign out
           </button>
         )}
@@ -133,14 +128,13 @@ function SignIn({ why }: { why: unknown }) {
         class="card"
         onSubmit={(event) => {
           event.preventDefault();
-          accessToken.set(token.trim());
-          location.reload();
+          signIn(token.trim());
         }}
       >
         <h1>
           <Logo /> Sign in
         </h1>
-        {accessToken.get() && (
+        {accessToken() && (
           <p class="error" role="alert">
             {reasonOf(why)}
           </p>
@@ -175,4 +169,5 @@ function Logo() {
   );
 }
 
+removeLegacyStorage();
 render(<App />, document.body);

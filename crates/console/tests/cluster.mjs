@@ -11,9 +11,9 @@ import { createInterface } from "node:readline";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 
-const binary = process.env.QUORATE_BINARY ?? "../../target/debug/quorate";
+export const binary = process.env.QUORATE_BINARY ?? "../../target/debug/quorate";
 // A server reads variables whose names begin with QUORATE_ as settings.
-const ownEnv = Object.entries(process.env).filter(([name]) => !name.startsWith("QUORATE_"));
+export const ownEnv = Object.entries(process.env).filter(([name]) => !name.startsWith("QUORATE_"));
 // Unless a test says otherwise, clients need no token, and a write creates its bucket.
 const openSettings = { QUORATE_HTTP_AUTHENTICATION: "none", QUORATE_AUTO_CREATE_BUCKETS: "true" };
 
@@ -48,7 +48,7 @@ async function isFree(port) {
 const FIRST_LOCK_PORT = 9_800;
 
 /** Reserves a block of 30 ports until this process exits: see tests/src/ports.rs. */
-async function freePorts(count) {
+export async function freePorts(count) {
   for (let block = 0; block < 200; block++) {
     const lock = createSocket("udp4").unref();
     const listening = once(lock, "listening").catch(() => false);

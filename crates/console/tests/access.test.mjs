@@ -1,0 +1,57 @@
+// Tokens with few roles, used over HTTPS at a machine address.
+
+import assert from "node:assert/strict";
+import { after, afterEach, before, test } from "node:test";
+import { startBrowser } from "./cluster.mjs";
+import { startMachine } from "./machine.mjs";
+import { button, closePages, openPage } from "./pages.mjs";
+
+let machine;
+let browser;
+let reader;
+let writer;
+
+async function createToken(name, ...options) {
+  return JSON.parse(await machine.run("access", "create", name, ...options, "-o", "json")).token;
+}
+
+before(async () => {
+  [machine, browser] = await Promise.all([startMachine(), startBrowser()]);
+  await machine.run("bucket", "create", "news");
+  await machine.run("bucket", "create", "payroll");
+  await machine.run("put", "news", "headline", "Rain");
+  await machine.run("put", "payroll", "ada", "5000");
+  reader = await createToken("reader", "--role", "read", "--bucket", "news,likes");
+  writer = await createToken("writer", "--role", "write", "--bucket", "payroll");
+});
+
+afterEach(() => closePages(browser));
+
+after(async () => {
+  await browser?.close();
+  await machine?.stop();
+});
+
+// The test's certificate is self-signed.
+const open = (url) => openPage(browser, url, { ignoreHTTPSErrors: true });
+
+async function signIn(page, token) {
+  await page.getByLabel("Access token").fill(token);
+  await button(page, "Sign in").click();
+  await button(page, "Sign out").waitFor();
+}
+
+test("the next user sees no bucket names of the previous one", async () => {
+  const page = await open(`${machine.url}/#/keys/payroll/ada`);
+  await page.evaluate(() => localStorage.setItem("quorate-buckets", '["from-an-old-version"]'));
+  await signIn(page, writer);
+  await page.getByRole("link", { name: "ada" }).waitFor();
+  await button(page, "Sign out").click();
+  await page.getByLabel("Access token").waitFor();
+  assert.deepEqual(await page.evaluate(() => ({ ...localStorage, ...sessionStorage })), {});
+  assert.doesNotMatch(page.url(), /payroll/);
+
+  await signIn(page, reader);
+  await page.getByRole("heading", { name: "Buckets" }).waitFor();
+  assert.equal(await page.getByText("payroll").count(), 0);
+});
