@@ -1,10 +1,9 @@
 // Compares and merges the siblings of a key.
 
 import { diffLines, diffWordsWithSpace } from "diff";
+import { MergeError, mergeJson } from "./json-merge";
 import type { Content } from "./store";
-import { decode, encode, isJson, tokensOf } from "./text";
-
-type Json = null | boolean | number | string | Json[] | { [name: string]: Json };
+import { decode, encode, isJson, mediaType, mistakeIn } from "./text";
 
 /**
  * Texts with more differences are not compared, because the time grows with the square of their
@@ -25,35 +24,53 @@ export function compare(from: string, to: string): { value: string; added: boole
 export type MergeResult =
   { value: Content; reason?: undefined } | { value?: undefined; reason: string };
 
-class MergeError extends Error {}
-
 /**
- * Computes the union of siblings: all fields of JSON objects, all elements of arrays, and all lines of other
- * texts. It never chooses between conflicting values, because only the application knows which one is right.
+ * Computes the union of siblings: all fields of JSON objects, all elements of arrays, and all lines
+ * of other texts. It never chooses between conflicting values, because only the application knows
+ * which one is right.
  */
 export function merge(values: Content[]): MergeResult {
   try {
     return { value: union(values) };
   } catch (error) {
     return {
-      reason: error instanceof MergeError ? error.message : "invalid or too deeply nested JSON",
+      reason: error instanceof MergeError ? error.message : "too deeply nested JSON",
     };
   }
 }
 
 function union(values: Content[]): Content {
   const texts = values.map(decode).filter((text) => text !== undefined);
-  const kinds = new Set(values.map((value) => isJson(value.type)));
   if (texts.length < values.length) throw new MergeError("a value is binary or too large");
-  if (kinds.size > 1) throw new MergeError("content type mismatch");
-  const text = kinds.has(true) ? mergeJsonTexts(texts) : mergeTexts(texts);
-  return {
-    type: values[0]?.type ?? "",
-    data: encode(text),
-    meta: values
-      .map((value) => value.meta)
-      .reduce((a, b) => mergeJson(a, b, ["metadata"]) as Content["meta"]),
-  };
+  const mediaTypes = new Set(values.map((value) => mediaType(value.type)));
+  if (mediaTypes.size > 1) throw new MergeError("content type mismatch");
+  const type = values[0]?.type ?? "";
+  const byteOrderMark = texts[0]?.startsWith("\uFEFF") ? "\uFEFF" : "";
+  const bodies = texts.map((text) => text.replace(/^\uFEFF/, ""));
+  const data = encode(byteOrderMark + mergeBodies(bodies, type));
+  return { type, data, meta: mergeMetadata(values) };
+}
+
+/** Clients often store JSON with another content type, and a union of lines would corrupt it. */
+function mergeBodies(texts: string[], type: string): string {
+  const documents = texts.filter((text) => mistakeIn(text) === undefined);
+  if (documents.length === texts.length) return mergeJson(texts);
+  if (isJson(type)) throw new MergeError("invalid JSON");
+  if (documents.some((text) => /^\s*[[{]/.test(text))) {
+    throw new MergeError("only some values are JSON");
+  }
+  return mergeTexts(texts);
+}
+
+function mergeMetadata(values: Content[]): Content["meta"] {
+  const merged = new Map<string, string>();
+  for (const [name, text] of values.flatMap((value) => Object.entries(value.meta))) {
+    if (merged.has(name) && merged.get(name) !== text) {
+      throw new MergeError(`conflicting values for “metadata.${name}”`);
+    }
+    merged.set(name, text);
+  }
+  return Object.fromEntries(merged);
 }
 
 function mergeTexts([first = "", ...others]: string[]): string {
@@ -65,43 +82,4 @@ function mergeTexts([first = "", ...others]: string[]): string {
     merged = parts.map((part) => part.value).join("");
   }
   return first.endsWith("\n") ? merged : merged.slice(0, -1);
-}
-
-function mergeJsonTexts(texts: string[]): string {
-  // Numbers of more than 53 bits would lose digits.
-  const isExact = (token: string) => !/^[-\d]/.test(token) || String(Number(token)) === token;
-  if (!texts.every((text) => tokensOf(text).every(isExact)))
-    throw new MergeError("numeric precision would be lost");
-  return JSON.stringify(
-    texts.map((text) => JSON.parse(text) as Json).reduce((a, b) => mergeJson(a, b, [])),
-  );
-}
-
-function mergeJson(one: Json, other: Json, path: string[]): Json {
-  if (Array.isArray(one) && Array.isArray(other)) {
-    // A multiset union, because a repeated element may stand for a quantity.
-    const unmatched = new Map<string, number>();
-    const adjust = (element: Json, by: number) => {
-      const text = JSON.stringify(element);
-      const count = (unmatched.get(text) ?? 0) + by;
-      unmatched.set(text, count);
-      return count;
-    };
-    for (const element of one) adjust(element, 1);
-    return [...one, ...other.filter((element) => adjust(element, -1) < 0)];
-  }
-  if (isObject(one) && isObject(other)) {
-    const merged = new Map(Object.entries(one));
-    for (const [name, value] of Object.entries(other)) {
-      const before = merged.get(name);
-      merged.set(name, before === undefined ? value : mergeJson(before, value, [...path, name]));
-    }
-    return Object.fromEntries(merged);
-  }
-  if (one === other) return one;
-  throw new MergeError(`conflicting values${path.length > 0 ? ` for “${path.join(".")}”` : ""}`);
-}
-
-function isObject(value: Json): value is { [name: string]: Json } {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }

@@ -10,9 +10,10 @@ const EDITED_BYTES_MAX = 256 * 1024;
  */
 const INDENTED_MAX = 40;
 
-export function isJson(type: string): boolean {
-  return /[/+]json$/.test(type.split(";")[0]?.trim() ?? "");
-}
+/** Returns a content type without its parameters. */
+export const mediaType = (type: string) => (type.split(";")[0] ?? "").trim().toLowerCase();
+
+export const isJson = (type: string) => /[/+]json$/.test(mediaType(type));
 
 /** What is wrong with a JSON text. */
 export function mistakeIn(json: string): string | undefined {

@@ -60,3 +60,20 @@ test("saving takes the TTL of a value that replaced the edited one", async () =>
   assert.equal(stored.value, "mine");
   assert.equal(hoursLeft(stored), 48);
 });
+
+test("JSON siblings merge into valid JSON with the same digits", async () => {
+  for (const [key, content_type] of [
+    ["json", "application/json"],
+    ["text", "text/plain"],
+  ]) {
+    await client.putSibling("prices", key, '{"tea":9.90}', { content_type });
+    await client.putSibling("prices", key, '{"jam":2.50}', { content_type });
+  }
+  const page = await openKey("prices");
+  for (const key of ["text", "json"]) {
+    await page.getByRole("link", { name: key }).click();
+    await page.getByRole("heading", { name: key }).waitFor();
+    await submit(button(page, "Save merged value"));
+    assert.equal((await client.getValue("prices", key)).value, '{"tea":9.90,"jam":2.50}');
+  }
+});

@@ -45,3 +45,30 @@ test("a merge keeps all fields and repeated elements", () => {
   ]);
   assert.deepEqual(JSON.parse(Buffer.from(value.data)), { tea: 5, milk: 1, tags: ["a", "b", "a"] });
 });
+
+/** Returns the merged text, or the reason why there is none. */
+function mergeTexts(type, ...texts) {
+  const result = merge(texts.map((text) => ({ type, data: Buffer.from(text), meta: {} })));
+  return result.reason ?? Buffer.from(result.value.data).toString();
+}
+
+test("a merge compares JSON by value, and keeps its spelling", () => {
+  for (const [one, other, expected] of [
+    ['{"a":9.90}', '{"a":99e-1,"b":1.0}', '{"a":9.90,"b":1.0}'],
+    ["[0,100]", "[-0.0,1E+2,0.01]", "[0,100,0.01]"],
+    ["[9007199254740993]", "[9007199254740992]", "[9007199254740993,9007199254740992]"],
+    ['{"a":-1}', '{"a":1}', "conflicting values for “a”"],
+    ['{"2":"\\u00fc","1":{}}', '{"2":"ü"}', '{"2":"\\u00fc","1":{}}'],
+    ['[{"a":1,"b":2}]', '[{"b":2,"a":1}]', '[{"a":1,"b":2}]'],
+    ['\uFEFF["]"]', '[",", ":"]', '\uFEFF["]",",",":"]'],
+    ["[]", "[", "invalid JSON"],
+  ]) {
+    assert.equal(mergeTexts("application/json", one, other), expected);
+  }
+});
+
+test("JSON with another content type is not merged by lines", () => {
+  assert.equal(mergeTexts("text/plain", '{"a":1}', '{"b":2}'), '{"a":1,"b":2}');
+  assert.equal(mergeTexts("text/plain", '{"a":1}', "tea"), "only some values are JSON");
+  assert.equal(mergeTexts("text/plain", "tea", "coffee"), "tea\ncoffee");
+});
