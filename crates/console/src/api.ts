@@ -20,6 +20,13 @@ export class Problem extends Error {
   }
 }
 
+/** A request without a complete response. A write may still have been applied. */
+export class Unreachable extends Error {
+  constructor() {
+    super("Node unreachable.");
+  }
+}
+
 /** Input that the console rejects without sending it. */
 export class InputError extends Error {}
 
@@ -197,16 +204,24 @@ let ahead = 0;
 /** The node's time, in milliseconds since 1970. It is exact to two seconds. */
 export const now = () => Date.now() + ahead;
 
+function throwUnreachable(): never {
+  throw new Unreachable();
+}
+
+export const readText = (response: Response) => response.text().catch(throwUnreachable);
+
 /** Sends a request. Several values of a key (status 300) are no error. */
 export async function send(path: string, init: RequestInit = {}): Promise<Response> {
   const headers = new Headers(init.headers);
   const token = accessToken();
   if (token) headers.set("authorization", `Bearer ${token}`);
-  const response = await fetch(path, { ...init, headers, cache: "no-store" });
+  const response = await fetch(path, { ...init, headers, cache: "no-store" }).catch(
+    throwUnreachable,
+  );
   const difference = Date.parse(response.headers.get("date") ?? "") - Date.now();
   if (Math.abs(difference - ahead) > 2000) ahead = difference;
   if (response.ok || response.status === 300) return response;
-  const text = await response.text();
+  const text = await readText(response);
   let body: ProblemBody;
   try {
     body = JSON.parse(text) as ProblemBody;
@@ -221,7 +236,7 @@ export async function send(path: string, init: RequestInit = {}): Promise<Respon
 
 export async function get<T>(path: string, signal?: AbortSignal): Promise<T> {
   const response = await send(path, signal ? { signal } : {});
-  return (await response.json()) as T;
+  return JSON.parse(await readText(response)) as T;
 }
 
 const part = encodeURIComponent;
@@ -237,10 +252,20 @@ export function isUnreachable(overview: Overview, region: string): boolean {
   return overview.regions.some((other) => other.name === region && other.state === "unreachable");
 }
 
-/** What to tell the reader about a failed request. */
+/** What to tell the user about a failure. */
 export function reasonOf(error: unknown): string {
-  if (error instanceof Problem || error instanceof InputError) return error.message;
-  return "Node unreachable. Reconnecting automatically.";
+  return error instanceof Error ? error.message : String(error);
+}
+
+/** Whether the same request may succeed in a moment. */
+export function isTransient(error: unknown): boolean {
+  if (error instanceof Problem) return error.body.status >= 500 || error.body.status === 429;
+  return error instanceof Unreachable;
+}
+
+/** Whether the token is invalid, or the request is not allowed with it or at this address. */
+export function isDenied(error: unknown): error is Problem {
+  return error instanceof Problem && /:(permission-denied|unauthenticated)$/.test(error.body.type);
 }
 
 /** The state of a node in words. */

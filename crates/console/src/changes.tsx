@@ -2,8 +2,8 @@
 
 import { useState } from "preact/hooks";
 import { type NodeProgress, type Plan, Problem, type Progress, reasonOf } from "./api";
-import { usePolled } from "./hooks";
 import { byMachine, sum } from "./machines";
+import { usePolled } from "./polling";
 import { bytes, count, span } from "./words";
 
 const STAGES = {

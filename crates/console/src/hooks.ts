@@ -1,52 +1,5 @@
-import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { get } from "./api";
-
-/** The pause after a failure, in milliseconds. */
-export const AFTER_FAILURE = 1000;
-
-export interface Polled<T> {
-  data?: T;
-  error?: unknown;
-}
-
-/**
- * Asks for `path` again and again while the page is visible, and at once when the path changes.
- * Without a path, it waits for one. `pause` gives the milliseconds between a response and the next request.
- */
-export function usePolled<T>(path: string | undefined, pause: (data?: T) => number): Polled<T> {
-  const [state, setState] = useState<Polled<T>>({});
-  const pauseOf = useRef(pause);
-  pauseOf.current = pause;
-  useEffect(() => {
-    if (path === undefined) return;
-    const stop = new AbortController();
-    let timer = 0;
-    let last: T | undefined;
-    const ask = async () => {
-      clearTimeout(timer);
-      if (document.hidden) return;
-      try {
-        last = await get<T>(path, stop.signal);
-        if (stop.signal.aborted) return;
-        setState({ data: last });
-        timer = window.setTimeout(ask, pauseOf.current(last));
-      } catch (error) {
-        if (stop.signal.aborted) return;
-        setState({ ...(last && { data: last }), error });
-        timer = window.setTimeout(ask, AFTER_FAILURE);
-      }
-    };
-    const onVisible = () => void ask();
-    document.addEventListener("visibilitychange", onVisible);
-    void ask();
-    return () => {
-      stop.abort();
-      clearTimeout(timer);
-      document.removeEventListener("visibilitychange", onVisible);
-    };
-  }, [path]);
-  return state;
-}
+import { useLayoutEffect, useState } from "preact/hooks";
+import { confirmLeaving } from "./unsaved";
 
 /** Whether the reader can see this tab. */
 export function useIsVisible(): boolean {
@@ -75,7 +28,17 @@ export function useRoute(): string[] {
   const [route, setRoute] = useState(read);
   // `useEffect` would subscribe after the next frame, and miss an earlier event.
   useLayoutEffect(() => {
-    const onChange = () => setRoute(read());
+    let accepted = location.href;
+    const onChange = () => {
+      if (location.href === accepted) return;
+      if (confirmLeaving()) {
+        accepted = location.href;
+        setRoute(read());
+      } else {
+        // This event cannot be cancelled, so restore the address.
+        history.pushState(null, "", accepted);
+      }
+    };
     addEventListener("hashchange", onChange);
     return () => removeEventListener("hashchange", onChange);
   }, []);
@@ -84,16 +47,31 @@ export function useRoute(): string[] {
 
 export const linkTo = (...parts: string[]) => `#/${parts.map(encodeURIComponent).join("/")}`;
 
-/** Runs something that the reader asked for. Returns whether it is running, and why it failed. */
-export function useAction(): [(work: () => Promise<void>) => void, boolean, unknown] {
-  const [isBusy, setBusy] = useState(false);
+/** The state of the operations that the user starts in one part of a page. */
+export interface Action {
+  /** Runs `work` once, and returns whether it succeeded. */
+  run: (work: () => Promise<void>) => Promise<boolean>;
+  isBusy: boolean;
+  /** Why the last operation failed. */
+  error: unknown;
+  clearError: () => void;
+}
+
+export function useAction(): Action {
+  const [running, setRunning] = useState(0);
   const [error, setError] = useState<unknown>();
-  const run = useCallback((work: () => Promise<void>) => {
-    setBusy(true);
+  const run = async (work: () => Promise<void>) => {
+    setRunning((count) => count + 1);
     setError(undefined);
-    work()
-      .catch(setError)
-      .finally(() => setBusy(false));
-  }, []);
-  return [run, isBusy, error];
+    try {
+      await work();
+      return true;
+    } catch (error) {
+      setError(error);
+      return false;
+    } finally {
+      setRunning((count) => count - 1);
+    }
+  };
+  return { run, isBusy: running > 0, error, clearError: () => setError(undefined) };
 }

@@ -26,8 +26,8 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
   const [edited, setEdited] = useState<Found>();
   const [lost, setLost] = useState<unknown>();
   const [writes, setWrites] = useState(0);
-  const [run, isBusy, error] = useAction();
-  useEffect(() => run(async () => setLatest(await read(bucket, name))), []);
+  const { run, isBusy, error } = useAction();
+  useEffect(() => void run(async () => setLatest(await read(bucket, name))), []);
   // A hidden tab has no watch, because all tabs share 6 connections.
   const followed = useIsVisible() ? latest?.kind : undefined;
   const show = (found: Found) => (setLatest(found), setLost(undefined));
@@ -330,9 +330,9 @@ function Where({
   children,
 }: Omit<KeyProps, "onChange"> & { writes: number }) {
   const [explained, setExplained] = useState<Explanation>();
-  const [run, isBusy, error] = useAction();
+  const { run, isBusy, error } = useAction();
   const ask = async () => setExplained(await askAll(bucket, name));
-  useEffect(() => run(ask), [writes]);
+  useEffect(() => void run(ask), [writes]);
   if (!explained) return error === undefined ? null : <p class="error">{reasonOf(error)}</p>;
   const responses = explained.replicas.map((replica) =>
     replica.steps.findLast((step) => step.kind !== "read_sent"),

@@ -45,9 +45,10 @@ export function Keys({ bucket, name, overview, layout }: KeysProps) {
 function Buckets({ current, changes }: { current: string; changes: number }) {
   const [buckets, setBuckets] = useState<Bucket[]>();
   const [search, setSearch] = useState("");
-  const [load, , error] = useAction();
+  const { run: load, error } = useAction();
   useEffect(
-    () => load(async () => setBuckets((await get<{ buckets: Bucket[] }>("/v1/buckets")).buckets)),
+    () =>
+      void load(async () => setBuckets((await get<{ buckets: Bucket[] }>("/v1/buckets")).buckets)),
     [changes],
   );
   if (current) rememberBucket(current);
@@ -119,7 +120,7 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
   const [prefix, setPrefix] = useState("");
   const [keys, setKeys] = useState<string[]>([]);
   const [next, setNext] = useState<string | null>(null);
-  const [load, isBusy, error] = useAction();
+  const { run: load, isBusy, error } = useAction();
   const latest = useRef(0);
   const page = async (after: string | null) => {
     const own = ++latest.current;

@@ -1,17 +1,21 @@
-// The frame of all pages: the navigation, the cluster's state, and the way to sign in.
+// The frame of all pages: the navigation, the cluster's state, and signing out.
 
 import { render } from "preact";
-import { useEffect, useState } from "preact/hooks";
-import { type Layout, type Overview, Problem, SIGN_IN, reasonOf } from "./api";
+import { type Layout, type Overview, Problem } from "./api";
 import { Changes } from "./changes";
 import { Cluster } from "./cluster";
-import { linkTo, usePolled, useRoute } from "./hooks";
+import { loadErrorText } from "./errors";
+import { linkTo, useRoute } from "./hooks";
 import { Keys } from "./keys";
+import { Logo } from "./logo";
 import { byMachine } from "./machines";
+import { usePolled } from "./polling";
 import { Regions } from "./regions";
-import { accessToken, removeLegacyStorage, signIn, signOut } from "./session";
+import { accessToken, removeLegacyStorage, signOut } from "./session";
+import { SignIn, useAuthenticationFailure } from "./sign-in";
 import { Traffic, useHistory } from "./traffic";
 import { Try, useHasExperiments } from "./try";
+import { confirmReload } from "./unsaved";
 
 const PAGES = {
   cluster: "Cluster",
@@ -33,17 +37,11 @@ function App() {
   const { data: layout } = usePolled<Layout>(
     // The layout is large, so it is requested again only if its version has changed.
     overview && `/v1/cluster/layout#${overview.layout_version}`,
-    () => 3_600_000,
   );
   const history = useHistory(overview);
   const hasExperiments = useHasExperiments();
-  const [rejected, setRejected] = useState<Problem>();
-  useEffect(() => {
-    const onRejected = (event: Event) => setRejected((event as CustomEvent<Problem>).detail);
-    addEventListener(SIGN_IN, onRejected);
-    return () => removeEventListener(SIGN_IN, onRejected);
-  }, []);
-  if (rejected) return <SignIn why={rejected} />;
+  const authenticationFailure = useAuthenticationFailure();
+  if (authenticationFailure) return <SignIn failure={authenticationFailure} />;
   // The address for clients serves only keys. The cluster's state is at the one for administrators.
   const isClientAddress = !overview && error instanceof Problem && error.body.status === 403;
   const current = page in PAGES ? page : isClientAddress ? "keys" : "cluster";
@@ -69,7 +67,7 @@ function App() {
             ))}
         </nav>
         {accessToken() && (
-          <button type="button" onClick={signOut}>
+          <button type="button" onClick={() => confirmReload(signOut)}>
             Sign out
           </button>
         )}
@@ -78,7 +76,7 @@ function App() {
         {error !== undefined && (
           <section class="card headline is-bad" role="alert">
             <h2>Cluster status unavailable</h2>
-            <p>{reasonOf(error)}</p>
+            <p>{loadErrorText(error)}</p>
             {!(error instanceof Problem) && overview && <OtherConsoles overview={overview} />}
           </section>
         )}
@@ -89,7 +87,7 @@ function App() {
         {current === "traffic" && now && <Traffic overview={now} history={history} />}
         {current === "regions" && now && <Regions overview={now} />}
         {current === "changes" && <Changes />}
-        {current === "try" && now && <Try overview={now} />}
+        {current === "try" && <Try overview={now} />}
       </main>
       {now && (
         <footer>
@@ -117,55 +115,6 @@ function OtherConsoles({ overview }: { overview: Overview }) {
         </>
       ))}
     </p>
-  );
-}
-
-function SignIn({ why }: { why: unknown }) {
-  const [token, setToken] = useState("");
-  return (
-    <main class="sign-in">
-      <form
-        class="card"
-        onSubmit={(event) => {
-          event.preventDefault();
-          signIn(token.trim());
-        }}
-      >
-        <h1>
-          <Logo /> Sign in
-        </h1>
-        {accessToken() && (
-          <p class="error" role="alert">
-            {reasonOf(why)}
-          </p>
-        )}
-        <label for="token">Access token</label>
-        <input
-          id="token"
-          type="password"
-          autocomplete="off"
-          required
-          value={token}
-          onInput={(event) => setToken(event.currentTarget.value)}
-        />
-        <button type="submit">Sign in</button>
-        <p class="muted">
-          Create a token with <code>quorate access create</code>. The token is stored until you
-          close this tab.
-        </p>
-      </form>
-    </main>
-  );
-}
-
-function Logo() {
-  return (
-    <svg class="mark" viewBox="0 0 32 32" aria-hidden="true">
-      <circle cx="16" cy="16" r="11" />
-      <circle cx="16" cy="5" r="4" />
-      <circle cx="25.5" cy="21.5" r="4" />
-      <circle cx="6.5" cy="21.5" r="4" />
-    </svg>
   );
 }
 

@@ -8,6 +8,7 @@ import {
   type ProblemBody,
   get,
   paths,
+  readText,
   send,
 } from "./api";
 import { inheritedTtl } from "./expiry";
@@ -89,7 +90,7 @@ async function batch(operation: object, query = ""): Promise<Result> {
     headers: { "content-type": "application/json" },
     body: JSON.stringify({ ops: [operation] }),
   });
-  const { results } = JSON.parse(await response.text(), exact) as { results: [Result] };
+  const { results } = JSON.parse(await readText(response), exact) as { results: [Result] };
   return results[0];
 }
 

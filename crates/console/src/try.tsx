@@ -1,8 +1,10 @@
 // In a cluster of `quorate dev`: break things on purpose, and see what happens.
 
-import { useEffect, useState } from "preact/hooks";
-import { type Overview, Problem, get, paths, reasonOf, send } from "./api";
+import { useState } from "preact/hooks";
+import { type Overview, Problem, get, isTransient, paths, send } from "./api";
+import { ActionError, LoadError } from "./errors";
 import { linkTo, useAction } from "./hooks";
+import { useLoaded } from "./polling";
 
 const PATH = "/v1/cluster/experiment";
 
@@ -13,40 +15,47 @@ interface Experiment {
 
 /** Whether this is a cluster of `quorate dev`, which has experiments. */
 export function useHasExperiments(): boolean {
-  const [hasExperiments, setHasExperiments] = useState(false);
-  useEffect(() => {
-    const onResponse = () => setHasExperiments(true);
-    // Other clusters reject the request.
-    get(PATH).then(onResponse, () => undefined);
-  }, []);
-  return hasExperiments;
+  // Other clusters reject the request.
+  const { data } = useLoaded((signal) => get(PATH, signal).then(() => true, rejectedAsFalse), []);
+  return data ?? false;
 }
 
-export function Try({ overview }: { overview: Overview }) {
-  const [experiment, setExperiment] = useState<Experiment>();
-  const [run, isBusy, error] = useAction();
-  useEffect(() => run(async () => setExperiment(await get(PATH))), []);
-  if (!experiment) return null;
-  const toggle = (what: keyof Experiment, name: string) =>
-    run(async () => {
-      // Another page may have changed something else.
-      const now = await get<Experiment>(PATH);
-      const others = now[what].filter((other) => other !== name);
-      const wanted = {
-        ...now,
-        [what]: experiment[what].includes(name) ? others : [...others, name],
-      };
-      const headers = { "content-type": "application/json" };
-      const response = await send(PATH, { method: "PUT", headers, body: JSON.stringify(wanted) });
-      setExperiment((await response.json()) as Experiment);
+function rejectedAsFalse(error: unknown): boolean {
+  if (isTransient(error)) throw error;
+  return false;
+}
+
+/** `overview` is missing while the node is unreachable. The form then keeps its input. */
+export function Try({ overview }: { overview: Overview | undefined }) {
+  return (
+    <>
+      {overview && <Failures overview={overview} />}
+      <Concurrent />
+    </>
+  );
+}
+
+function Failures({ overview }: { overview: Overview }) {
+  // Other tabs can change the experiment, too.
+  const [toggles, setToggles] = useState(0);
+  const load = (signal: AbortSignal) => get<Experiment>(PATH, signal);
+  const { data: experiment, error } = useLoaded(load, [toggles], () => 1000);
+  const action = useAction();
+  const { isBusy } = action;
+  if (!experiment) return <LoadError error={error} />;
+  const toggle = (list: keyof Experiment, name: string) =>
+    action.run(async () => {
+      const current = await get<Experiment>(PATH);
+      const others = current[list].filter((other) => other !== name);
+      const names = experiment[list].includes(name) ? others : [...others, name];
+      const body = JSON.stringify({ ...current, [list]: names });
+      await send(PATH, { method: "PUT", headers: { "content-type": "application/json" }, body });
+      setToggles((count) => count + 1);
     });
   return (
     <>
-      {error !== undefined && (
-        <p class="error" role="alert">
-          {reasonOf(error)}
-        </p>
-      )}
+      <LoadError error={error} />
+      <ActionError action={action} />
       <section class="card" aria-labelledby="stop">
         <h1 id="stop">Stop a node</h1>
         <p>
@@ -90,7 +99,6 @@ export function Try({ overview }: { overview: Overview }) {
           </div>
         </section>
       )}
-      <Concurrent />
     </>
   );
 }
@@ -115,7 +123,7 @@ function Switch({ name, isOn, words, isDisabled, toggle }: SwitchProps) {
 /** Two clients read the same value, and both replace it. */
 function Concurrent() {
   const [texts, setTexts] = useState(["tea", "coffee"]);
-  const [run, isBusy, error] = useAction();
+  const action = useAction();
   const key = paths.key("try", "drink");
   const write = async () => {
     // Both clients have seen the same, so neither write replaces the other.
@@ -141,7 +149,7 @@ function Concurrent() {
         class="clients"
         onSubmit={(event) => {
           event.preventDefault();
-          run(write);
+          void action.run(write);
         }}
       >
         {["Ada", "Bob"].map((client, at) => (
@@ -154,15 +162,11 @@ function Concurrent() {
             />
           </label>
         ))}
-        <button type="submit" disabled={isBusy}>
+        <button type="submit" disabled={action.isBusy}>
           Write both
         </button>
       </form>
-      {error !== undefined && (
-        <p class="error" role="alert">
-          {reasonOf(error)}
-        </p>
-      )}
+      <ActionError action={action} />
     </section>
   );
 }

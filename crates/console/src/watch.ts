@@ -1,7 +1,7 @@
 // Reads server-sent events. It uses `fetch`, because `EventSource` cannot send a token.
 
-import { Problem, type ProblemBody, send } from "./api";
-import { AFTER_FAILURE } from "./hooks";
+import { Problem, type ProblemBody, Unreachable, isTransient, send } from "./api";
+import { RETRY_PAUSE_MS } from "./polling";
 
 /** In milliseconds. A node sends a comment on a quiet stream every 15 s. */
 const SILENCE_MAX = 40_000;
@@ -22,9 +22,9 @@ export async function watch(
       const signal = AbortSignal.any([stop, silence.signal]);
       const { body } = await send(path, { headers, signal });
       const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
-      for (let rest = ""; ; ) {
+      for (let rest = ""; ;) {
         const text = (await reader?.read())?.value;
-        if (text === undefined || stop.aborted) throw new Error("event stream closed");
+        if (text === undefined || stop.aborted) throw new Unreachable();
         clearTimeout(timer);
         timer = limit();
         // A large value comes in many parts. Only the last one has a line end.
@@ -38,12 +38,13 @@ export async function watch(
           if (event) onEvent(event, data);
         }
       }
-    } catch (error) {
+    } catch (cause) {
+      const error = cause instanceof Problem ? cause : new Unreachable();
       if (!stop.aborted) onError(error);
-      if (error instanceof Problem && error.body.status < 500 && error.body.status !== 429) return;
+      if (!isTransient(error)) return;
     } finally {
       clearTimeout(timer);
     }
-    await new Promise((resolve) => setTimeout(resolve, AFTER_FAILURE));
+    await new Promise((resolve) => setTimeout(resolve, RETRY_PAUSE_MS));
   }
 }

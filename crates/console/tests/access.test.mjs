@@ -55,3 +55,11 @@ test("the next user sees no bucket names of the previous one", async () => {
   await page.getByRole("heading", { name: "Buckets" }).waitFor();
   assert.equal(await page.getByText("payroll").count(), 0);
 });
+
+test("a token in curly quotes is reported as invalid", async () => {
+  const page = await open(machine.url);
+  await page.getByLabel("Access token").fill(`“${reader}”`);
+  await button(page, "Sign in").click();
+  assert.match(await page.getByRole("alert").textContent(), /^Invalid token: it contains “/);
+  await signIn(page, ` ${reader} `);
+});

@@ -483,8 +483,12 @@ test("a newcomer stops a node, and lets two clients write at the same time", asy
   const dev = await startDev();
   try {
     const page = await open("try", {}, dev.urls[0]);
+    const secondTab = await open("try", {}, dev.urls[0]);
+    await secondTab.getByRole("switch", { name: "node-2 is running" }).waitFor();
     await page.getByRole("switch", { name: "node-2 is running" }).click();
     await page.getByRole("switch", { name: "node-2 is stopped" }).waitFor();
+    await secondTab.getByRole("switch", { name: "node-2 is stopped" }).waitFor();
+    await secondTab.close();
     await page.getByRole("link", { name: "Cluster" }).click();
     await page.getByRole("heading", { name: "node-2 is down" }).waitFor();
     await page.getByRole("link", { name: "Try it" }).click();
