@@ -1,7 +1,7 @@
 // The layout: the change under way, and how to make one.
 
 import { useState } from "preact/hooks";
-import { type NodeProgress, type Plan, Problem, type Progress, reasonOf } from "./api";
+import { type NodeProgress, type Plan, Problem, type Progress, isDenied, reasonOf } from "./api";
 import { byMachine, sum } from "./machines";
 import { usePolled } from "./polling";
 import { bytes, count, span } from "./words";
@@ -78,6 +78,9 @@ function joined<Node extends { name: string; machine: string }>(
 /** The changes that wait for `quorate cluster apply`, and what they would move. */
 function Staged() {
   const { data: plan, error } = usePolled<Plan>("/v1/cluster/plan", () => 5_000);
+  if (isDenied(error)) {
+    return <p class="card muted">Staged changes are hidden: {error.message}</p>;
+  }
   if (error instanceof Problem) {
     return (
       <p class="card error" role="alert">

@@ -1,7 +1,7 @@
 // The frame of all pages: the navigation, the cluster's state, and signing out.
 
 import { render } from "preact";
-import { type Layout, type Overview, Problem } from "./api";
+import { type Layout, type Overview, Problem, isDenied } from "./api";
 import { Changes } from "./changes";
 import { Cluster } from "./cluster";
 import { loadErrorText } from "./errors";
@@ -9,6 +9,7 @@ import { linkTo, useRoute } from "./hooks";
 import { Keys } from "./keys";
 import { Logo } from "./logo";
 import { byMachine } from "./machines";
+import { useServesKeys } from "./permissions";
 import { usePolled } from "./polling";
 import { Regions } from "./regions";
 import { accessToken, removeLegacyStorage, signOut } from "./session";
@@ -26,6 +27,17 @@ const PAGES = {
   try: "Try it",
 };
 
+type Page = keyof typeof PAGES;
+
+/** Returns the pages that work with this token at this address. */
+function availablePages(access: { cluster: boolean; keys: boolean; experiments: boolean }): Page[] {
+  return (Object.keys(PAGES) as Page[]).filter((page) => {
+    if (page === "keys") return access.keys;
+    if (page === "try") return access.cluster && access.experiments;
+    return access.cluster;
+  });
+}
+
 /** A larger cluster is asked less often, because each response costs its nodes more. */
 function pauseOf(overview?: Overview): number {
   return Math.max(1000, 50 * (overview?.nodes.length ?? 0));
@@ -39,12 +51,18 @@ function App() {
     overview && `/v1/cluster/layout#${overview.layout_version}`,
   );
   const history = useHistory(overview);
-  const hasExperiments = useHasExperiments();
+  const hasExperiments = useHasExperiments(overview !== undefined);
+  const servesKeys = useServesKeys();
   const authenticationFailure = useAuthenticationFailure();
   if (authenticationFailure) return <SignIn failure={authenticationFailure} />;
-  // The address for clients serves only keys. The cluster's state is at the one for administrators.
-  const isClientAddress = !overview && error instanceof Problem && error.body.status === 403;
-  const current = page in PAGES ? page : isClientAddress ? "keys" : "cluster";
+  const pages = availablePages({
+    // Until the first response, it is unknown whether the user may see the cluster.
+    cluster: (overview !== undefined || error !== undefined) && !isDenied(error),
+    keys: servesKeys !== false,
+    experiments: hasExperiments ?? page === "try",
+  });
+  const isPending = page !== "keys" && overview === undefined && error === undefined;
+  const current = isPending ? undefined : (pages.find((name) => name === page) ?? pages[0]);
   // Old data must not look like the current state.
   const now = error === undefined ? overview : undefined;
   return (
@@ -54,17 +72,11 @@ function App() {
           <Logo /> Quorate
         </a>
         <nav aria-label="Pages">
-          {Object.entries(PAGES)
-            .filter(([name]) => name !== "try" || hasExperiments)
-            .map(([name, title]) => (
-              <a
-                key={name}
-                href={linkTo(name)}
-                aria-current={name === current ? "page" : undefined}
-              >
-                {title}
-              </a>
-            ))}
+          {pages.map((name) => (
+            <a key={name} href={linkTo(name)} aria-current={name === current ? "page" : undefined}>
+              {PAGES[name]}
+            </a>
+          ))}
         </nav>
         {accessToken() && (
           <button type="button" onClick={() => confirmReload(signOut)}>
@@ -73,7 +85,15 @@ function App() {
         )}
       </header>
       <main>
-        {error !== undefined && (
+        {pages.length === 0 && (
+          <section class="card">
+            <h1>No pages available</h1>
+            <p>
+              This address is for administrators. To work with keys, use the address for clients.
+            </p>
+          </section>
+        )}
+        {error !== undefined && !isDenied(error) && (
           <section class="card headline is-bad" role="alert">
             <h2>Cluster status unavailable</h2>
             <p>{loadErrorText(error)}</p>
@@ -89,6 +109,7 @@ function App() {
         {current === "changes" && <Changes />}
         {current === "try" && <Try overview={now} />}
       </main>
+      {isDenied(error) && <footer>Cluster pages are hidden: {error.message}</footer>}
       {now && (
         <footer>
           Served by {now.served_by}. All data is also available through the{" "}

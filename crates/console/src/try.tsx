@@ -14,10 +14,10 @@ interface Experiment {
 }
 
 /** Whether this is a cluster of `quorate dev`, which has experiments. */
-export function useHasExperiments(): boolean {
+export function useHasExperiments(canSeeCluster: boolean): boolean | undefined {
   // Other clusters reject the request.
-  const { data } = useLoaded((signal) => get(PATH, signal).then(() => true, rejectedAsFalse), []);
-  return data ?? false;
+  const check = (signal: AbortSignal) => get(PATH, signal).then(() => true, rejectedAsFalse);
+  return useLoaded(canSeeCluster ? check : undefined, [canSeeCluster]).data;
 }
 
 function rejectedAsFalse(error: unknown): boolean {

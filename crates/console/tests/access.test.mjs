@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";
 import { startBrowser } from "./cluster.mjs";
 import { startMachine } from "./machine.mjs";
-import { button, closePages, openPage } from "./pages.mjs";
+import { assertAccessible, button, closePages, openPage } from "./pages.mjs";
 
 let machine;
 let browser;
@@ -62,4 +62,30 @@ test("a token in curly quotes is reported as invalid", async () => {
   await button(page, "Sign in").click();
   assert.match(await page.getByRole("alert").textContent(), /^Invalid token: it contains “/);
   await signIn(page, ` ${reader} `);
+});
+
+const pageNames = (page) => page.getByRole("navigation").getByRole("link").allTextContents();
+
+test("a reader of one bucket signs in without errors, and opens the bucket by name", async () => {
+  const page = await open(machine.url);
+  await signIn(page, reader);
+  await page.getByText(/cannot list buckets|does not have the role 'buckets'/).waitFor();
+  assert.deepEqual(await page.locator(".error, .is-bad").allTextContents(), []);
+  assert.deepEqual(await pageNames(page), ["Keys"]);
+
+  await page.getByLabel("Search or open a bucket").fill("news");
+  await page.keyboard.press("Enter");
+  await page.getByRole("link", { name: "headline" }).click();
+  await page.getByText("queried the replicas").waitFor();
+  assert.deepEqual(await page.locator(".error, .is-bad").allTextContents(), []);
+  await assertAccessible(page);
+});
+
+test("the address for administrators offers no keys", async () => {
+  const page = await open(`${machine.adminUrl}/#/changes`);
+  await signIn(page, await createToken("monitor", "--role", "metrics"));
+  await page.getByText("does not have the role 'operator'").waitFor();
+  assert.deepEqual(await page.locator(".error").allTextContents(), []);
+  await page.getByRole("link", { name: "Keys" }).waitFor({ state: "detached" });
+  assert.deepEqual(await pageNames(page), ["Cluster", "Traffic", "Regions", "Changes"]);
 });

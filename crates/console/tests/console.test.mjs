@@ -43,8 +43,8 @@ async function open(path, options = {}, url = cluster.urls[0]) {
   page.errors = [];
   page.on("pageerror", (error) => page.errors.push(String(error)));
   page.on("console", (message) => {
-    // Only `quorate dev` has experiments, and the page asks every cluster for them.
-    const isExpected = message.location().url.endsWith("/v1/cluster/experiment");
+    // The page asks every cluster for experiments, and reads a missing key to check its role.
+    const isExpected = /cluster\/experiment$|console-permission-check/.test(message.location().url);
     if (message.type() === "error" && !isExpected) page.errors.push(message.text());
   });
   await page.goto(`${url}/#/${path}`);
