@@ -3,8 +3,8 @@
 import { useState } from "preact/hooks";
 import type { Layout, Overview } from "./api";
 import { Buckets } from "./buckets";
-import { KeyView } from "./key";
 import { KeyList } from "./key-list";
+import { KeyView } from "./key/view";
 import { useCanWrite } from "./permissions";
 import { Ring } from "./ring";
 
@@ -40,7 +40,7 @@ function OpenBucket({ bucket, name, overview, layout, writes, onWrite }: OpenBuc
     <>
       <KeyList bucket={bucket} current={name} writes={writes} canWrite={canWrite} />
       {name && canWrite !== undefined && (
-        <KeyView key={name} bucket={bucket} name={name} onChange={onWrite}>
+        <KeyView key={name} bucket={bucket} name={name} canWrite={canWrite} onWrite={onWrite}>
           {(partition) =>
             layout &&
             overview && <Ring layout={layout} nodes={overview.nodes} partition={partition} />

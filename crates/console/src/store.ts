@@ -44,13 +44,16 @@ export interface Found {
   kind: Kind;
   values: Value[];
   typed?: unknown;
-  /** When the only value expires. */
+  /** When a counter, set, map or Redis value expires. */
   expires: string | undefined;
   /** Covers exactly these values. */
   context: string;
 }
 
 export const isTyped = (kind: Kind) => kind !== "multi-value" && kind !== "lww";
+
+/** A browser removes `.` and `..` from a path, even if they are percent-encoded. */
+const isDotSegment = (key: string) => key === "." || key === "..";
 
 interface Sibling {
   dot: string;
@@ -126,8 +129,13 @@ function foundIn(kind: Kind, result: Result): Found {
     dot: sibling.dot,
     expires: sibling.expires,
   }));
-  const expires = values.length === 1 ? values[0]?.expires : result.expires;
-  return { kind, values, typed: result.value, expires, context: result.context ?? "none" };
+  return {
+    kind,
+    values,
+    typed: result.value,
+    expires: result.expires,
+    context: result.context ?? "none",
+  };
 }
 
 /** Reports what a key has, now and after each change. Returns the function that ends this. */
@@ -139,8 +147,8 @@ export function follow(
   fail: (error: unknown) => void,
 ) {
   const stop = new AbortController();
-  // A browser removes `.` and `..` from a path, so these keys are followed as prefixes.
-  const isPrefix = key === "." || key === "..";
+  // A key that no path can name is followed as a prefix.
+  const isPrefix = isDotSegment(key);
   let found = foundIn(kind, {});
   const onEvent = (name: string, data: string) => {
     const result = JSON.parse(data, exact) as Result;
@@ -197,6 +205,14 @@ export async function put(bucket: string, key: string, seen: Found, edit: Edit) 
 /** Changes a counter, set or map. */
 export async function change(bucket: string, key: string, operation: object) {
   check(await batch({ op: "change", bucket, key, ...operation }));
+}
+
+/** Whether `setTtl` can address a key. A batch has no operation that sets only the TTL. */
+export const canSetTtl = (key: string) => !isDotSegment(key);
+
+/** Changes only the expiry time, in any kind of bucket. */
+export async function setTtl(bucket: string, key: string, ttl: string) {
+  await send(`${paths.ttl(bucket, key)}?${new URLSearchParams({ ttl })}`, { method: "PUT" });
 }
 
 export async function remove(bucket: string, key: string, { context }: Found) {

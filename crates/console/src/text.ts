@@ -3,8 +3,10 @@
 
 import type { Content } from "./store";
 
-/** Longer values are not edited. */
-const EDITED_BYTES_MAX = 256 * 1024;
+export type Bytes = Pick<Content, "type" | "data">;
+
+/** With a longer text, a browser takes too long to respond to a keystroke. */
+const EDITED_BYTES_MAX = 1024 * 1024;
 /**
  * JSON that is nested deeper is shown as it is, because its indentation would take too much memory.
  */
@@ -35,8 +37,12 @@ export const encode = (text: string) => new TextEncoder().encode(text) as Uint8A
  * The value as text, with its byte order mark. `undefined` if it is not text, or if it is too long
  * to edit.
  */
-export function decode(value: Content): string | undefined {
-  if (value.data.length > EDITED_BYTES_MAX || value.type.startsWith("image/")) return undefined;
+export function decode(value: Bytes): string | undefined {
+  return value.data.length > EDITED_BYTES_MAX ? undefined : decodeAnySize(value);
+}
+
+export function decodeAnySize(value: Bytes): string | undefined {
+  if (mediaType(value.type).startsWith("image/")) return undefined;
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value.data);
     return /[\0-\x08\x0e-\x1f]/.test(text) ? undefined : text;
@@ -53,7 +59,7 @@ export interface Editable {
 }
 
 /** The value as a text for the editor. `undefined` if it cannot be edited. */
-export function editable(value: Content): Editable | undefined {
+export function editable(value: Bytes): Editable | undefined {
   const whole = decode(value);
   if (whole === undefined) return undefined;
   const text = whole.replace(/^\uFEFF/, "");
@@ -70,7 +76,11 @@ function onOneLine(text: string): Editable | undefined {
       .join("");
   const space = ["", " "].find((space) => join(text, space) === text);
   const shown = space === undefined ? undefined : indented(text);
-  return shown === undefined ? undefined : { shown, stored: (edited) => join(edited, space ?? "") };
+  if (space === undefined || shown === undefined) return undefined;
+  // With another content type, the edited text need not be JSON.
+  const stored = (edited: string) =>
+    mistakeIn(edited) === undefined ? join(edited, space) : edited;
+  return { shown, stored };
 }
 
 /** Valid JSON with a line for each element. */
@@ -91,7 +101,7 @@ function indented(json: string): string | undefined {
 }
 
 /** A text whose lines may end with `\r\n` or `\r`. */
-function withOtherEnds(text: string): Editable {
+export function withOtherEnds(text: string): Editable {
   const shown = text.replace(/\r\n?/g, "\n");
   const lineEnd = text.match(/\r\n?|\n/)?.[0] ?? "\n";
   /** Where a place in `shown` is in `text`. */

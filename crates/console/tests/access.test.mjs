@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";
 import { startBrowser } from "./cluster.mjs";
 import { startMachine } from "./machine.mjs";
-import { assertAccessible, button, closePages, openPage } from "./pages.mjs";
+import { assertAccessible, button, closePages, openPage, submit } from "./pages.mjs";
 
 let machine;
 let browser;
@@ -19,6 +19,8 @@ before(async () => {
   [machine, browser] = await Promise.all([startMachine(), startBrowser()]);
   await machine.run("bucket", "create", "news");
   await machine.run("bucket", "create", "payroll");
+  await machine.run("bucket", "create", "likes", "--kind", "counter");
+  await machine.run("counter", "add", "likes", "home");
   await machine.run("put", "news", "headline", "Rain");
   await machine.run("put", "payroll", "ada", "5000");
   reader = await createToken("reader", "--role", "read", "--bucket", "news,likes");
@@ -88,4 +90,35 @@ test("the address for administrators offers no keys", async () => {
   assert.deepEqual(await page.locator(".error").allTextContents(), []);
   await page.getByRole("link", { name: "Keys" }).waitFor({ state: "detached" });
   assert.deepEqual(await pageNames(page), ["Cluster", "Traffic", "Regions", "Changes"]);
+});
+
+test("a reader is offered no way to write", async () => {
+  const page = await open(machine.url);
+  await signIn(page, reader);
+  for (const path of ["news/headline", "likes/home"]) {
+    await page.goto(`${machine.url}/#/keys/${path}`);
+    await page.getByRole("heading", { name: path.split("/")[1] }).waitFor();
+    await page.getByText("queried the replicas").waitFor();
+    const controls = page.locator(".key").locator("button, input, textarea");
+    assert.deepEqual(await controls.allTextContents(), ["Refresh"], path);
+  }
+  await page.getByLabel("Key or prefix").fill("missing");
+  await page.getByText("No keys with this prefix.").waitFor();
+  assert.equal(await page.getByRole("link", { name: "New key" }).count(), 0);
+});
+
+test("a writer of one bucket saves, and keeps unsaved text after a revocation", async () => {
+  const token = await createToken("temporary", "--role", "write", "--bucket", "payroll");
+  const page = await open(`${machine.url}/#/keys/payroll/ada`);
+  await signIn(page, token);
+  const editor = page.getByLabel(/^Value/);
+  await editor.fill("6000");
+  await submit(button(page, "Save"));
+  assert.equal((await machine.run("get", "payroll", "ada")).trim(), "6000");
+
+  await editor.fill("7000");
+  await machine.run("access", "revoke", "temporary");
+  await button(page, "Save").click();
+  await page.getByRole("alert").getByText("revoked").waitFor();
+  assert.equal(await editor.inputValue(), "7000");
 });

@@ -456,6 +456,13 @@ test("values of Redis clients are shown by their type, with their expiry times",
     assert.equal(await shown("recent", ".items td"), "0|b|1|a|2|b|Expires in 2 d");
     assert.equal(await shown("person", ".items td"), "name|Ada");
     assert.equal(await shown("many", ".items caption"), "A set with 1,500 elements. Showing the first 1,000.");
+
+    const page = await open("keys/redis-0/person", {}, dev.urls[0]);
+    await page.getByLabel("TTL").fill("150m");
+    await page.getByRole("button", { name: "Set TTL" }).click();
+    await page.getByText("Expires in 2 h").waitFor();
+    await page.getByRole("cell", { name: "Ada" }).waitFor();
+    await page.close();
   } finally {
     await dev.stop();
   }

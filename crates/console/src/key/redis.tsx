@@ -1,9 +1,10 @@
 // The value of a Redis client.
 
-import type { ComponentChildren } from "preact";
-import type { Content } from "./store";
-import { decode, encode } from "./text";
-import { count } from "./words";
+import { fromHex } from "../hex";
+import type { Content } from "../store";
+import { encode } from "../text";
+import { count } from "../words";
+import { Preview } from "./preview";
 
 /** It has exactly one member. Scores are texts, because JSON has no infinity. */
 export interface RedisValue {
@@ -15,13 +16,11 @@ export interface RedisValue {
 }
 
 /** A value may have so many items that a browser needs minutes to draw them. */
-export const ITEMS_SHOWN = 1000;
+const ITEMS_SHOWN = 1000;
 
 /** The bytes that a text stands for. Bytes that are not text are `\x` and hexadecimal digits. */
 function bytesOf(text: string): Content["data"] {
-  if (!text.startsWith("\\x")) return encode(text);
-  const byte = (_: number, at: number) => parseInt(text.slice(2 * at + 2, 2 * at + 4), 16);
-  return new Uint8Array(text.length / 2 - 1).map(byte);
+  return text.startsWith("\\x") ? fromHex(text.slice(2)) : encode(text);
 }
 
 /** The name of the type, the name of an item, the headings, and a row for each item. */
@@ -37,18 +36,9 @@ function tableOf({ hash, set, list, zset }: RedisValue): [string, string, string
   return ["sorted set", "member", ["Member", "Score"], rows];
 }
 
-/** `children` draws a string that is not text. */
-export function Redis({
-  value,
-  children,
-}: {
-  value: RedisValue;
-  children: (bytes: Content) => ComponentChildren;
-}) {
+export function Redis({ name, value }: { name: string; value: RedisValue }) {
   if (value.string !== undefined) {
-    const bytes = { type: "", meta: {}, data: bytesOf(value.string) };
-    const text = decode(bytes);
-    return text === undefined ? <>{children(bytes)}</> : <pre tabIndex={0}>{text}</pre>;
+    return <Preview name={name} content={{ type: "", data: bytesOf(value.string) }} />;
   }
   const [type, item, headings, rows] = tableOf(value);
   return (
