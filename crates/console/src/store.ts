@@ -177,11 +177,24 @@ export function toBase64(data: Uint8Array): string {
 }
 
 /**
+ * A larger value is sent as a plain request body if possible. The size limit of a value also
+ * applies to a whole batch, in which base64 adds a third.
+ */
+const BATCH_VALUE_BYTES_MAX = 1024 * 1024;
+
+/** Whether HTTP headers can carry the content type and the metadata without changing them. */
+function fitsInHeaders({ type, meta }: Content): boolean {
+  const isName = (name: string) => /^[a-z\d_-]+$/.test(name);
+  const isValue = (text: string) => /^[ -~]*$/.test(text) && text === text.trim();
+  return Object.keys(meta).every(isName) && [type, ...Object.values(meta)].every(isValue);
+}
+
+/**
  * Replaces the values in `seen`. Without a TTL in the edit, the key keeps its current expiry time,
  * and a new key gets the default of its bucket.
  */
 export async function put(bucket: string, key: string, seen: Found, edit: Edit) {
-  let expiry = {};
+  let expiry: Record<string, string> = {};
   if (edit.ttl) {
     expiry = { ttl: edit.ttl };
   } else if (edit.sources.length > 0) {
@@ -189,6 +202,14 @@ export async function put(bucket: string, key: string, seen: Found, edit: Edit) 
     expiry = inheritedTtl(edit.sources, seen.values, current.values);
   }
   const { type, meta, data } = edit.content;
+  if (data.length > BATCH_VALUE_BYTES_MAX && !isDotSegment(key) && fitsInHeaders(edit.content)) {
+    const headers = new Headers({ "quorate-context": seen.context });
+    if (type) headers.set("content-type", type);
+    for (const [name, value] of Object.entries(meta)) headers.set(`quorate-meta-${name}`, value);
+    const path = `${paths.key(bucket, key)}?${new URLSearchParams(expiry)}`;
+    await send(path, { method: "PUT", headers, body: data });
+    return;
+  }
   const result = await batch({
     op: "put",
     bucket,

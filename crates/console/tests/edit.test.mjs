@@ -242,3 +242,16 @@ test("each field of a map can be changed, and the others stay", async () => {
   await enter("TTL", "none");
   assert.equal((await client.get("people", "ada")).expires, undefined);
 });
+
+test("a value that is too large for a batch keeps its properties", async () => {
+  const properties = { content_type: "application/x-custom", meta: { by: "ada" } };
+  await client.put("files", "large", "small", { ...properties, ttl: "6h" });
+  const page = await openKey("files/large");
+  const buffer = Buffer.alloc(7 * 1024 * 1024, 0xff);
+  await field(page, "Replace with a file").setInputFiles({ name: "a", mimeType: "a/b", buffer });
+  await submit(button(page, "Save"));
+  const { value_base64, content_type, meta, expires } = await client.getValue("files", "large");
+  assert.ok(buffer.equals(Buffer.from(value_base64 ?? "", "base64")));
+  assert.deepEqual({ content_type, meta }, properties);
+  assert.equal(hoursLeft({ expires }), 6);
+});
