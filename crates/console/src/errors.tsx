@@ -2,7 +2,7 @@
 // retried, so their errors stay until the user has seen them or the cause is gone.
 
 import { Unreachable, isTransient, reasonOf } from "./api";
-import type { Action } from "./hooks";
+import { type Action, useScrollIntoView } from "./hooks";
 
 /** Describes the failure of a load that repeats by itself. */
 export function loadErrorText(error: unknown): string {
@@ -15,10 +15,11 @@ export function LoadError({ error }: { error: unknown }) {
 }
 
 export function ActionError({ action }: { action: Action }) {
+  const notice = useScrollIntoView<HTMLDivElement>(action.error);
   if (action.error === undefined) return null;
   const isOutcomeUnknown = action.error instanceof Unreachable;
   return (
-    <div class="notice is-bad">
+    <div ref={notice} class="notice is-bad">
       <p role="alert">
         {reasonOf(action.error)}
         {isOutcomeUnknown && " Check whether the change was applied before you try again."}

@@ -1,4 +1,4 @@
-import { useLayoutEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { confirmLeaving } from "./unsaved";
 
 /** Whether the reader can see this tab. */
@@ -11,6 +11,15 @@ export function useIsVisible(): boolean {
     return () => document.removeEventListener("visibilitychange", onChange);
   }, []);
   return isVisible;
+}
+
+/** Returns a ref whose element is scrolled into view at first, and when `trigger` changes. */
+export function useScrollIntoView<T extends HTMLElement>(trigger: unknown) {
+  const element = useRef<T>(null);
+  useLayoutEffect(() => {
+    element.current?.scrollIntoView({ block: "nearest" });
+  }, [trigger]);
+  return element;
 }
 
 /** Decodes a part of an address. If somebody wrote a plain `%` into it, the part stays as it is. */

@@ -2,6 +2,7 @@
 
 import { useMemo, useState } from "preact/hooks";
 import { latestExpiry } from "../expiry";
+import { useScrollIntoView } from "../hooks";
 import { compare, merge } from "../siblings";
 import type { Content, Value } from "../store";
 import { editable } from "../text";
@@ -18,6 +19,7 @@ export function Siblings({ name, found, openKey, canWrite }: ValueProps) {
   const texts = useMemo(() => values.map((value) => editable(value)?.shown), [values]);
   const { value: merged, reason } = useMemo(() => merge(values), [values]);
   const [edited, setEdited] = useState<Choice>();
+  const editor = useScrollIntoView<HTMLDivElement>(edited);
   const contentOf = (choice: Choice): Content | undefined =>
     choice === "merged" ? merged : values[choice];
   const sourcesOf = (choice: Choice): Value[] =>
@@ -68,7 +70,7 @@ export function Siblings({ name, found, openKey, canWrite }: ValueProps) {
         )}
       </div>
       {edited !== undefined && (
-        <>
+        <div ref={editor} class="resolution">
           <h3>Replace all {values.length} siblings</h3>
           <Editor
             name={name}
@@ -77,7 +79,7 @@ export function Siblings({ name, found, openKey, canWrite }: ValueProps) {
             openKey={openKey}
             resolvesSiblings
           />
-        </>
+        </div>
       )}
     </>
   );

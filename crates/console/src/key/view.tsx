@@ -1,8 +1,8 @@
 // The open key: its value in the form that fits its kind, and its replicas.
 
 import type { ComponentChildren } from "preact";
-import { useLayoutEffect, useRef } from "preact/hooks";
 import { ActionError, LoadError, loadErrorText } from "../errors";
+import { useScrollIntoView } from "../hooks";
 import { isTyped } from "../store";
 import { PlainValues } from "./plain";
 import { Replicas } from "./replicas";
@@ -22,11 +22,8 @@ interface KeyViewProps {
 export function KeyView({ bucket, name, canWrite, onWrite, children }: KeyViewProps) {
   const key = useOpenKey(bucket, name, onWrite);
   const { found, action } = key;
-  const header = useRef<HTMLElement>(null);
   // On a narrow screen, the key is below the lists.
-  useLayoutEffect(() => {
-    header.current?.scrollIntoView({ block: "nearest" });
-  }, [found === undefined]);
+  const header = useScrollIntoView<HTMLElement>(found === undefined);
   if (!found) {
     if (key.readError === undefined) return null;
     return (
