@@ -81,10 +81,10 @@ interface KeyListProps {
   current: string;
   /** The number of writes from this page. */
   writes: number;
-  canWrite: boolean | undefined;
+  canCreate: boolean;
 }
 
-export function KeyList({ bucket, current, writes, canWrite }: KeyListProps) {
+export function KeyList({ bucket, current, writes, canCreate }: KeyListProps) {
   const [prefix, setPrefix] = useState("");
   const [query, setQuery] = useState<Query>({ prefix, limit: PAGE_KEYS });
   useEffect(() => {
@@ -110,7 +110,7 @@ export function KeyList({ bucket, current, writes, canWrite }: KeyListProps) {
       />
       <LoadError error={error} />
       <ul class="links">
-        {canWrite && prefix && !keys.includes(prefix) && (
+        {canCreate && error === undefined && prefix && !keys.includes(prefix) && (
           <li>
             <a href={linkTo("keys", bucket, prefix)}>New key “{prefix}”</a>
           </li>
@@ -129,7 +129,7 @@ export function KeyList({ bucket, current, writes, canWrite }: KeyListProps) {
       {isLoaded && keys.length === 0 && (
         <p class="muted">
           {query.prefix ? "No keys with this prefix." : "No keys yet."}
-          {canWrite && !prefix && " Enter a key name above to create one."}
+          {canCreate && !prefix && " Enter a key name above to create one."}
         </p>
       )}
       {listing?.hasMore && (

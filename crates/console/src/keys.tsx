@@ -6,7 +6,9 @@ import { Buckets } from "./buckets";
 import { KeyList } from "./key-list";
 import { KeyView } from "./key/view";
 import { useCanWrite } from "./permissions";
+import { useLoaded } from "./polling";
 import { Ring } from "./ring";
+import { kindOf } from "./store";
 
 interface KeysProps {
   bucket: string;
@@ -36,9 +38,12 @@ interface OpenBucketProps extends KeysProps {
 
 function OpenBucket({ bucket, name, overview, layout, writes, onWrite }: OpenBucketProps) {
   const canWrite = useCanWrite(bucket);
+  const { data: kind } = useLoaded(() => kindOf(bucket), [bucket]);
+  // Only Redis clients can create Redis keys.
+  const canCreate = canWrite === true && kind !== undefined && kind !== "redis";
   return (
     <>
-      <KeyList bucket={bucket} current={name} writes={writes} canWrite={canWrite} />
+      <KeyList bucket={bucket} current={name} writes={writes} canCreate={canCreate} />
       {name && canWrite !== undefined && (
         <KeyView key={name} bucket={bucket} name={name} canWrite={canWrite} onWrite={onWrite}>
           {(partition) =>

@@ -102,7 +102,7 @@ function check({ error }: Result) {
 }
 
 /** Returns a bucket's kind. For a missing bucket, this is the kind that a first write gives it. */
-async function kindOf(bucket: string): Promise<Kind> {
+export async function kindOf(bucket: string): Promise<Kind> {
   try {
     return (await get<Bucket>(paths.bucket(bucket))).kind;
   } catch (error) {

@@ -462,6 +462,9 @@ test("values of Redis clients are shown by their type, with their expiry times",
     await page.getByRole("button", { name: "Set TTL" }).click();
     await page.getByText("Expires in 2 h").waitFor();
     await page.getByRole("cell", { name: "Ada" }).waitFor();
+    await page.getByLabel("Key or prefix").fill("missing");
+    await page.getByText("No keys with this prefix.").waitFor();
+    assert.equal(await page.getByRole("link", { name: "New key" }).count(), 0);
     await page.close();
   } finally {
     await dev.stop();
