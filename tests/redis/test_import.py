@@ -290,7 +290,10 @@ def test_a_source_that_may_lack_data_is_rejected(start_valkey):
 
 
 def fill_memory(valkey, share):
-    """Stores 3,000 keys of 10 KB, and sets a limit of which they use this share."""
+    """Stores 3,000 keys of 10 KB, and sets a limit of which they use this share.
+
+    A check then fails, because it lists CONFIG SET as an unsupported command.
+    """
     client = redis.Redis(port=valkey.port)
     for number in range(3_000):
         client.set(f"key:{number}", bytes(10_000))
@@ -301,7 +304,7 @@ def fill_memory(valkey, share):
 def test_an_almost_full_source_evicts_nothing(start_valkey):
     valkey = start_valkey("--maxmemory-policy", "allkeys-lru")
     source = fill_memory(valkey, 0.95)
-    assert "3000 compatible" in run(None, valkey.url, "--check")
+    assert "3000 compatible" in run(None, valkey.url, "--check", code=1)
     assert source.dbsize() == 3_000
 
     source.config_set("maxmemory", source.info()["used_memory"] + (4 << 20))
@@ -313,7 +316,7 @@ def test_an_almost_full_source_evicts_nothing(start_valkey):
 def test_a_full_source_without_eviction_can_be_read(start_valkey):
     valkey = start_valkey()
     fill_memory(valkey, 1.1)
-    assert "3000 compatible" in run(None, valkey.url, "--check")
+    assert "3000 compatible" in run(None, valkey.url, "--check", code=1)
 
 
 def test_nothing_is_deleted_once_the_source_has_evicted_keys(nodes, start_valkey):

@@ -134,16 +134,19 @@ pub(super) fn host_name(setting: &Setting) -> Result<String, String> {
     }
 }
 
-/// Parses the origin of a web page, exactly as browsers send it.
+/// Parses the origin of a web page. Browsers send it in lower case, and without a default port.
 pub(super) fn web_origin(setting: &Setting) -> Result<String, String> {
     let hint = "expected a URL without a path, such as https://shop.example.org";
     let is_host = |host: &str| {
         !host.is_empty() && !host.contains(|c: char| c == '/' || c == '*' || !c.is_ascii_graphic())
     };
-    match setting.text.split_once("://") {
-        Some(("http" | "https", host)) if is_host(host) => text(setting),
-        _ => Err(format!("invalid origin '{}': {hint}", setting.text)),
-    }
+    let origin = setting.text.to_ascii_lowercase();
+    let default_port = match origin.split_once("://") {
+        Some(("http", host)) if is_host(host) => ":80",
+        Some(("https", host)) if is_host(host) => ":443",
+        _ => return Err(format!("invalid origin '{}': {hint}", setting.text)),
+    };
+    Ok(origin.trim_end_matches(default_port).to_owned())
 }
 
 /// Parses the URL of an OpenTelemetry collector. The exporter appends `/v1/traces`, so the result

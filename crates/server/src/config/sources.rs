@@ -292,7 +292,23 @@ fn from_text(path: &Path, text: &str) -> Result<Vec<Settings>, ConfigError> {
         }
         all.push(settings);
     }
+    reject_unused_addresses(&common, &all)?;
     Ok(all)
+}
+
+/// Rejects a client address above the tables that every node overrides.
+fn reject_unused_addresses(common: &Settings, nodes: &[Settings]) -> Result<(), ConfigError> {
+    for key in ["http_listen", "admin_listen", "redis_listen"] {
+        if let Some(setting) = common.get(key)
+            && nodes.iter().all(|node| node[key].text != setting.text)
+        {
+            return Err(setting.invalid_value(format!(
+                "has no effect, because each [nodes.NAME] table sets its own; remove it, or set \
+                 machine_{key} instead"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Reads the settings in a TOML table. `key_prefix` is the table's path in the file, for error
@@ -376,6 +392,29 @@ mod tests {
 
     use super::*;
     use crate::config::size;
+
+    #[test]
+    fn an_address_that_all_nodes_override_is_an_error() {
+        let text = "http_listen = '0.0.0.0:80'\n[nodes.a]\nhttp_listen = '127.0.0.1:81'\n";
+        let error = from_text(Path::new("m.toml"), text).err().unwrap();
+        assert!(error.to_string().contains("machine_http_listen"), "{error}");
+        assert!(from_text(Path::new("m.toml"), &format!("{text}[nodes.b]")).is_ok());
+    }
+
+    #[test]
+    fn origins_are_written_as_browsers_send_them() {
+        for (text, expected) in [
+            ("HTTPS://Shop.Example.org:443", "https://shop.example.org"),
+            ("http://localhost:80", "http://localhost"),
+            ("http://localhost:443", "http://localhost:443"),
+        ] {
+            let setting = Setting::new("http_origins", text, &SettingSource::Flag);
+            assert_eq!(
+                crate::config::parse::web_origin(&setting).unwrap(),
+                expected
+            );
+        }
+    }
 
     /// Collects the `QUORATE_…` variables that a file or directory tree mentions.
     fn collect_variables(path: &Path, variables: &mut BTreeSet<String>) {
