@@ -61,13 +61,12 @@ impl<'a> History<'a> {
             while versions.len() > HISTORY_VERSIONS_MAX {
                 replaced.push(versions.remove(densest_version(&versions, self.inputs.now_ms)));
             }
+        } else if versions.len() > 1 {
+            replaced.push(versions.remove(densest_version(&versions, self.inputs.now_ms)));
         } else {
-            // Add no version, except the one that the unreachable replica is most likely to know.
-            let is_first_baseline =
-                matches!(versions[..], [it] if sync_state.precedes_outage(it.expiry.written_ms()));
-            if !is_first_baseline {
-                replaced.extend(versions.pop());
-            }
+            // Begin a history only with the version that the unreachable replica may know.
+            replaced
+                .extend(versions.pop_if(|it| !sync_state.precedes_outage(it.expiry.written_ms())));
         }
         replaced.iter().map(|version| version.range).collect()
     }
@@ -81,7 +80,7 @@ fn densest_version(versions: &[&Sibling], now_ms: u64) -> usize {
     };
     (1..versions.len())
         .min_by_key(|index| written_ms(index + 1).saturating_sub(written_ms(index - 1)))
-        .expect("a full history has several versions")
+        .expect("there are several versions")
 }
 
 impl WriteContext<'_> {

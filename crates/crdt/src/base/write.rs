@@ -157,8 +157,8 @@ pub struct Limits {
     /// Maximum size of a key's per-actor counter totals, their resets, and the ids of the
     /// duplicated operations that they include, in bytes. Above it, increments are rejected.
     pub totals_bytes_max: usize,
-    /// The size of a key's totals, in bytes, up to which an outage adds earlier versions of them.
-    /// Above it, each total keeps only the version from before the outage.
+    /// The size of a key's totals and their earlier versions, in bytes, up to which an outage adds
+    /// more versions. Above it, a total gets only the version from before the outage.
     pub history_bytes_max: usize,
     /// Maximum size of a key's other unexpired ids, in bytes. Above it, new ids are rejected. See
     /// also [`OpId::budget`].

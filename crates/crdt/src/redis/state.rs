@@ -11,6 +11,7 @@ use super::cell::{Assignment, Cell, StoredTotal};
 use super::epoch::began_ms;
 use super::item::{
     FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, Reset, decode_epoch,
+    totals_bytes,
 };
 use super::visibility::{
     EndSource, ExpiryEntry, StoredItem, hide_before, hide_replaced, hide_reset, mark_expired,
@@ -202,6 +203,12 @@ impl<'a> State<'a> {
             .filter(|entry| entry.epoch < self.low_water_mark && !surviving.contains(&entry.epoch))
             .map(|entry| entry.sibling.range);
         hidden.map(|it| it.sibling.range).chain(expiries).collect()
+    }
+
+    /// Returns the size of all totals and resets, in bytes.
+    pub(super) fn totals_bytes(&self) -> usize {
+        let items = self.items.iter().map(|stored| stored.sibling);
+        totals_bytes(items.chain(self.resets.iter().map(|(sibling, _)| *sibling)))
     }
 
     /// Returns the dots of all items and expiry entries.

@@ -11,7 +11,7 @@ use super::cell::{Cell, fingerprint};
 use super::epoch::{self, began_ms};
 use super::item::{
     FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, decode_epoch, encode_score,
-    epoch_to_incarnation_id, totals_bytes,
+    epoch_to_incarnation_id,
 };
 use super::resets::{new_resets, reset_item, unused_resets};
 use super::snapshots::{needs_snapshots, replace_snapshots};
@@ -83,7 +83,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             state,
             buffer,
             inputs,
-            history: History::new(inputs, || totals_bytes(inputs.own.live())),
+            history: History::new(inputs, || state.totals_bytes()),
             next_dot,
             epoch,
             low_water_mark,

@@ -359,3 +359,20 @@ fn a_snapshot_follows_an_extension_and_is_pruned() {
     assert_eq!(pair.value(49), Some(Value::Counter(101)));
     assert_eq!(pair.value(50), None);
 }
+
+#[test]
+fn a_history_keeps_moving_once_its_key_has_no_room() {
+    let mut pair = Pair::new(Kind::Counter);
+    pair.replicas[1].limits.history_bytes_max = 400;
+    pair.write(1, 0, counting(100));
+    pair.meet();
+    pair.cut(1);
+    pair.write(0, 2, Action::Expire(until(900)));
+    for minute in 2..1_000 {
+        pair.write(1, minute, counting(1));
+    }
+    assert!(pair.replicas[1].record.live().len() < 15);
+    pair.meet();
+    let count = pair.value(1_000);
+    assert!(matches!(count, Some(Value::Counter(100..300))), "{count:?}");
+}
