@@ -297,6 +297,7 @@ async fn complete(
     // interrupted and may delete its files.
     let has_conflict = Manifest::latest_per_history(repository, &manifest.history.cluster)
         .await?
+        .heads
         .iter()
         .any(|latest| latest.history == manifest.history && latest.number >= manifest.number);
     if has_conflict {

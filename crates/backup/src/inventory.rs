@@ -1,6 +1,6 @@
-//! Finds the backups whose data files are missing, for example because of a lifecycle rule.
+//! Finds the backups whose data files are missing or archived, as a lifecycle rule leaves them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::error::Error;
 use crate::lineage::HistoryId;
@@ -29,6 +29,31 @@ impl Inventory {
             .map(|file| (file.location.to_string(), file.size))
             .collect();
         Ok(Inventory { sizes })
+    }
+
+    /// Removes the files that the storage has archived, although it still lists them. It tries only
+    /// the oldest file of each backup, which a lifecycle rule archives first.
+    ///
+    /// # Errors
+    /// If the storage fails.
+    pub async fn remove_archived(
+        &mut self,
+        repository: &Repository,
+        backups: &[Manifest],
+    ) -> Result<(), Error> {
+        let oldest: BTreeSet<&String> = backups
+            .iter()
+            .filter_map(|backup| Some(&backup.files().next()?.path))
+            .filter(|path| self.sizes.contains_key(*path))
+            .collect();
+        for path in oldest {
+            match repository.get_range(path, 0..1).await {
+                Ok(_) => {}
+                Err(Error::Archived { .. } | Error::Damaged { .. }) => _ = self.sizes.remove(path),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Whether all files of a backup exist, with the expected size.

@@ -351,28 +351,35 @@ impl Manifest {
         }
     }
 
-    /// Returns the latest finished backup of each history of a cluster, in ascending order. Skips
-    /// files that cannot be read or decrypted, because anyone may have written them.
+    /// Returns the latest finished backup of each history of a cluster. Skips files that cannot be
+    /// read or decrypted, because anyone may have written them.
     ///
     /// # Errors
     /// If the storage fails.
     pub(crate) async fn latest_per_history(
         repository: &Repository,
         cluster: &str,
-    ) -> Result<Vec<Manifest>, Error> {
+    ) -> Result<LatestBackups, Error> {
         let mut latest = BTreeMap::new();
+        let mut archived = BTreeMap::new();
         for saved in list_manifests(repository, COMPLETE).await?.iter().rev() {
-            if saved.history.cluster != cluster || latest.contains_key(&saved.history.number) {
+            let history = saved.history.number;
+            let is_known = latest.contains_key(&history) || archived.contains_key(&history);
+            if saved.history.cluster != cluster || is_known {
                 continue;
             }
             match Manifest::load(repository, &saved.path).await {
-                Ok(manifest) => _ = latest.insert(saved.history.number, manifest),
+                Ok(manifest) => _ = latest.insert(history, manifest),
+                Err(Error::Archived { .. }) => _ = archived.insert(history, saved.number),
                 Err(Error::Damaged { .. }) => {}
                 Err(error) if error.is_permission_denied() => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(latest.into_values().collect())
+        Ok(LatestBackups {
+            heads: latest.into_values().collect(),
+            archived,
+        })
     }
 
     /// Returns the history's readable unfinished backups with this number, oldest first.
@@ -389,6 +396,14 @@ impl Manifest {
         }
         Ok(found)
     }
+}
+
+/// The latest backup of each history of one cluster.
+pub(crate) struct LatestBackups {
+    /// The readable ones, in ascending order of their histories.
+    pub(crate) heads: Vec<Manifest>,
+    /// The numbers of the archived ones, by history number.
+    pub(crate) archived: BTreeMap<u32, u64>,
 }
 
 /// A file that is named like a manifest. Its contents have not been authenticated.

@@ -47,6 +47,8 @@ pub(crate) struct FaultInjector {
     next: Mutex<Option<(u32, Fault)>>,
     /// The size of the storage in bytes. 0 for no limit.
     space: AtomicU64,
+    /// The paths of the files that cannot be read, because they are archived.
+    archived: Mutex<BTreeSet<String>>,
 }
 
 impl FaultInjector {
@@ -59,6 +61,11 @@ impl FaultInjector {
         doing: &str,
         work: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
+        if let Some(path) = doing.strip_prefix("read ")
+            && self.archived.lock().unwrap().contains(path)
+        {
+            return Err(store_error(io::Error::other("InvalidObjectState")));
+        }
         let fault = {
             let mut next = self.next.lock().unwrap();
             match &mut *next {
@@ -585,10 +592,36 @@ async fn a_schedule_reports_missing_files_and_repairs_the_chain() {
     let next = schedule.poll(&model.client, &repository, Duration::ZERO);
     assert_eq!(next.await.unwrap(), ScheduleDecision::Start);
     let warning = schedule.warning(&repository).unwrap();
-    assert!(warning.contains("with missing files: 2"), "{warning}");
+    assert!(
+        warning.contains("missing or archived files: 2"),
+        "{warning}"
+    );
 
     back_up_daily(&mut model, &mut schedule, 2).await;
     let next = schedule.poll(&model.client, &repository, Duration::ZERO);
     assert!(matches!(next.await, Ok(ScheduleDecision::Wait(_))));
     assert_eq!(schedule.warning(&repository), None);
+}
+
+#[tokio::test]
+async fn backups_continue_after_files_were_archived() {
+    for folder in ["/data/", ""] {
+        let mut model = Model::new(5);
+        let (repository, _) = model.machines[0].clone();
+        let mut schedule = Schedule::new(Duration::from_secs(7 * 86_400), None);
+        back_up_daily(&mut model, &mut schedule, 2).await;
+        let files: Vec<_> = model.store.list(None).try_collect().await.unwrap();
+        let paths = files.iter().map(|file| file.location.to_string());
+        let archived = paths.filter(|path| path.contains(folder)).collect();
+        *repository.faults.archived.lock().unwrap() = archived;
+        let next = schedule.poll(&model.client, &repository, Duration::ZERO);
+        assert_eq!(next.await.unwrap(), ScheduleDecision::Start);
+        assert!(schedule.warning(&repository).is_some());
+
+        back_up_daily(&mut model, &mut schedule, 1).await;
+        let (backups, _) = model.catalog_and_files().await;
+        let latest = latest_backup(&backups, None).unwrap();
+        assert_eq!(latest.number, 3);
+        assert_eq!(model.read_backup(latest).await["changed"], "value");
+    }
 }

@@ -4,7 +4,7 @@ use quorate_client::{Client, Error as ClientError, Quorum};
 
 use crate::error::Error;
 use crate::lineage::{HistoryId, Lineage, Receipt};
-use crate::manifest::Manifest;
+use crate::manifest::{LatestBackups, Manifest};
 use crate::receipts::ReceiptStore;
 use crate::repository::Repository;
 use crate::retries::RetryState;
@@ -21,6 +21,8 @@ pub(crate) struct Position {
     pub(crate) lineage: Lineage,
     /// Whether an unreachable region may have further receipts.
     pub(crate) lacks_region: bool,
+    /// The number of the history's latest backup if that is archived, or else 0.
+    archived_number: u64,
 }
 
 impl Position {
@@ -38,9 +40,10 @@ impl Position {
         attempts: u32,
     ) -> Result<Position, Error> {
         let cluster = client.layout().cluster().to_string();
-        let heads = Manifest::latest_per_history(repository, &cluster).await?;
+        let backups = Manifest::latest_per_history(repository, &cluster).await?;
+        let heads = &backups.heads;
         let store = ReceiptStore::new(client, attempts);
-        let read = |quorum| Position::read(&store, &cluster, &heads, quorum);
+        let read = |quorum| Position::read(&store, &cluster, &backups, quorum);
         let mut retries = RetryState::new(attempts);
         loop {
             // A stale replica may point to a history that the cluster has left since.
@@ -65,13 +68,14 @@ impl Position {
         })
     }
 
-    /// Chooses among the histories whose latest backups are `heads`, in ascending order.
+    /// Chooses among the histories that have these latest `backups`.
     async fn read(
         store: &ReceiptStore,
         cluster: &str,
-        heads: &[Manifest],
+        backups: &LatestBackups,
         quorum: Quorum,
     ) -> Result<Position, ClientError> {
+        let heads = &backups.heads;
         let mut own = Vec::new();
         let mut foreign = Vec::new();
         for head in heads {
@@ -94,6 +98,7 @@ impl Position {
             foreign: None,
             lineage: Lineage::new(0),
             lacks_region: false,
+            archived_number: 0,
         };
         if let Some((head, lineage)) = own.into_iter().max_by_key(|(head, _)| head.receipt) {
             position.history = head.history.clone();
@@ -108,12 +113,17 @@ impl Position {
             position.foreign = Some(head.clone());
             position.lineage = lineage;
         }
+        let archived = backups.archived.get(&position.history.number);
+        position.archived_number = archived.copied().unwrap_or(0);
         Ok(position)
     }
 
     /// Returns the number of the next backup.
     pub(crate) fn number(&self) -> u64 {
-        self.latest.as_ref().map_or(0, |latest| latest.number) + 1
+        self.latest
+            .as_ref()
+            .map_or(self.archived_number, |latest| latest.number)
+            + 1
     }
 
     /// Returns the receipt that the next backup follows.

@@ -332,7 +332,7 @@ impl Schedule {
     fn damage_warning(&self) -> Option<String> {
         let (_, started_ms) = self.damaged.last()?;
         Some(format!(
-            "backups with missing files: {}, the latest from {}; check the storage's lifecycle \
+            "backups with missing or archived files: {}, the latest from {}; check the storage's lifecycle \
              rules, and run `quorate backup verify`",
             self.damaged.len(),
             format_timestamp(*started_ms)
@@ -368,7 +368,8 @@ async fn damaged_backups(
     history: &HistoryId,
 ) -> Result<Vec<(u64, u64)>, Error> {
     let catalog = BackupCatalog::load(repository).await?;
-    let inventory = Inventory::list(repository, Some(history)).await?;
+    let mut inventory = Inventory::list(repository, Some(history)).await?;
+    inventory.remove_archived(repository, &catalog.all).await?;
     let damaged = catalog
         .all
         .iter()

@@ -425,7 +425,10 @@ impl ListArgs {
             let repository = self.key.open(&self.from)?;
             let catalog = load_catalog(&repository, &self.from).await?;
             let inventory = Inventory::list(&repository, None).await;
-            Ok((catalog.all, inventory.map_err(backup_failure)?))
+            let mut inventory = inventory.map_err(backup_failure)?;
+            let removed = inventory.remove_archived(&repository, &catalog.all).await;
+            removed.map_err(backup_failure)?;
+            Ok((catalog.all, inventory))
         })?;
         if format == Format::Json {
             let backups = backups.iter().map(|backup| {
