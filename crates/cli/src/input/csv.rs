@@ -1,7 +1,7 @@
 //! Records in CSV. Each row becomes a JSON object of strings, with the names in the header.
 
-use std::collections::BTreeSet;
-use std::io::{BufRead, Read};
+use std::collections::{BTreeSet, VecDeque};
+use std::io::{self, BufRead, Read};
 
 use csv::{Reader, ReaderBuilder, StringRecord};
 use quorate_protocol::escape;
@@ -40,10 +40,15 @@ pub(super) fn read(
     let header = Header::find(head, &schema.key)?;
     let meter = RecordMeter::new(schema.value_bytes_max.saturating_mul(2));
     let end = format!("\n{END_MARKER}");
-    let mut reader = new_reader(header.delimiter, meter.reader(text).chain(end.as_bytes()));
+    let source = Recorder {
+        source: meter.reader(text).chain(end.as_bytes()),
+        bytes: VecDeque::new(),
+    };
+    let mut reader = new_reader(header.delimiter, source);
     let mut row = StringRecord::new();
     let mut previous_line = 0;
     for index in 0.. {
+        let start = reader.position().byte();
         reader
             .read_record(&mut row)
             .map_err(|error| format!("failed to read input: {error}"))?;
@@ -56,11 +61,52 @@ pub(super) fn read(
             ));
         }
         previous_line = meter.end_record();
+        let size = (reader.position().byte() - start) as usize;
+        let raw: Vec<u8> = reader.get_mut().bytes.drain(..size).collect();
         if index > header.row && row.iter().any(|cell| !cell.trim().is_empty()) {
             let line_breaks = row.as_slice().matches('\n').count() as u64;
             let position = Position::Line(previous_line - line_breaks);
-            visit(position, header.to_record(&row, &schema.key))?;
+            let record =
+                check_quotes(&row, &raw).and_then(|()| header.to_record(&row, &schema.key));
+            visit(position, record)?;
         }
+    }
+    Ok(())
+}
+
+/// Keeps the bytes that the parser has read, until they are taken out.
+struct Recorder<R> {
+    source: R,
+    bytes: VecDeque<u8>,
+}
+
+impl<R: Read> Read for Recorder<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        self.bytes.extend(&buffer[..count]);
+        Ok(count)
+    }
+}
+
+/// Checks that each quoted cell in the `raw` text of a row ends with its closing quote. The parser
+/// accepts more text, so a stray quote would turn the next rows into a part of the cell.
+fn check_quotes(row: &StringRecord, raw: &[u8]) -> Result<(), String> {
+    let blank_lines = raw.iter().take_while(|byte| b"\r\n".contains(byte));
+    let mut offset = blank_lines.count();
+    for (index, cell) in row.iter().enumerate() {
+        let rest = raw.get(offset..).unwrap_or_default();
+        if !rest.starts_with(b"\"") {
+            offset += cell.len() + 1;
+            continue;
+        }
+        let quoted = format!("\"{}\"", cell.replace('"', "\"\""));
+        if !rest.starts_with(quoted.as_bytes()) {
+            return Err(format!(
+                "misplaced quote in column {}; quote the whole cell, and double the quotes in it",
+                index + 1
+            ));
+        }
+        offset += quoted.len() + 1;
     }
     Ok(())
 }
@@ -82,8 +128,15 @@ impl Header {
             let rows = new_reader(delimiter, head)
                 .into_records()
                 .take(TITLE_ROWS_MAX);
+            let mut title_width = 0;
             for (row, cells) in rows.map_while(Result::ok).enumerate() {
-                let names = cells.iter().map(|cell| cell.trim().to_owned()).collect();
+                let names: Vec<String> = cells.iter().map(|cell| cell.trim().to_owned()).collect();
+                // A row that is no wider than one above it has data, even if it names a field.
+                let width = names.iter().filter(|name| !name.is_empty()).count();
+                if title_width > 1 && width <= title_width {
+                    continue;
+                }
+                title_width = title_width.max(width);
                 candidates.push(Header {
                     delimiter,
                     row,
@@ -125,7 +178,11 @@ impl Header {
             ));
         }
         let cells = || self.names.iter().zip(row);
-        if cells().all(|(name, cell)| name == cell.trim()) {
+        // The header of an appended file may have its own byte order mark.
+        let is_name = |(name, cell): (&String, &str)| {
+            name.eq_ignore_ascii_case(cell.trim_start_matches('\u{feff}').trim())
+        };
+        if cells().all(is_name) {
             return Err("the header is repeated".to_owned());
         }
         if let Some(index) = cells().position(|(name, cell)| name.is_empty() && !cell.is_empty()) {

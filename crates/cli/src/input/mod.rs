@@ -13,10 +13,12 @@ mod template;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, BufRead};
 use std::thread::JoinHandle;
 
+use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 
 pub(crate) use file::InputFile;
@@ -120,12 +122,12 @@ fn read_export(
         let position = Position::Line(line.number);
         let mut entry = Entry::parse(line.text.as_bytes(), bucket);
         if let Err(reason) = &mut entry {
-            // Without its properties, the bucket would lack its kind, TTL or consistency.
-            if line.text.contains("\"properties\"") {
-                return Err(format!("{position}: invalid bucket properties: {reason}"));
-            }
             if is_first {
                 reason.push_str("; for CSV or other JSON, pass --bucket and --key");
+            }
+            // Without its properties, the bucket would lack its kind, TTL or consistency.
+            if may_describe_bucket(line.text) {
+                return Err(format!("{position}: {reason}"));
             }
         }
         is_first = false;
@@ -138,6 +140,14 @@ fn read_export(
         // Do not hold lines back while a pipe waits for more input.
         if line.may_block { sink.flush() } else { Ok(()) }
     })
+}
+
+/// Whether an invalid line of an export may have been meant to hold the properties of a bucket.
+fn may_describe_bucket(line: &str) -> bool {
+    match serde_json::from_str::<BTreeMap<String, IgnoredAny>>(line) {
+        Ok(fields) => fields.contains_key("properties") && !fields.contains_key("key"),
+        Err(_) => line.contains("\"properties\""),
+    }
 }
 
 fn read_error(error: io::Error) -> String {

@@ -110,6 +110,13 @@ fn invalid_bucket_properties_end_the_input() {
 }
 
 #[test]
+fn a_value_may_mention_properties() {
+    let text = r#"{"bucket":"b","key":"k","value":{"properties":{}}}"#;
+    let found = read_bytes(text.as_bytes(), &Schema::Export(None));
+    assert!(found[0].starts_with("line 1: invalid"), "{found:?}");
+}
+
+#[test]
 fn numbers_keep_all_their_digits() {
     let plain = r#"{"id":12345678901234567890123,"price":9.90,"x":1E+2}"#;
     let expected = [format!("12345678901234567890123 = {plain}")];
@@ -144,6 +151,15 @@ fn problems_name_their_place_and_cause() {
             "line 2: key field 'id' begins or ends with whitespace",
         ),
         ("id,a\n1,x\nid,a\n", "line 3: the header is repeated"),
+        (
+            "id,a\n1,x\n\u{feff}ID,a\n",
+            "line 3: the header is repeated",
+        ),
+        (
+            "id,a\n1,\"x\n2,y\n3,\"z\"\n",
+            "line 2: misplaced quote in column 2",
+        ),
+        ("key,a\n1,x\n2,id\n3,y\n", "header not found"),
         (",id\n0,1\n", "line 2: column 1 has no name"),
         (
             "id,a\n1,x\n2,\"y\n3,z\n",

@@ -16,6 +16,9 @@ const CONNECTION_BYTES: u64 = 512 << 10;
 /// and other clients need memory too.
 const FREE_MEMORY_DIVISOR: u64 = 4;
 
+/// The batch size for a full source that evicts nothing. It rejects writes anyway.
+const HARMLESS_BATCH_BYTES: u64 = 256 << 10;
+
 const EVICTION_HINT: &str = "raise maxmemory during the import, or import from a replica";
 
 /// Watches the memory of the source.
@@ -76,7 +79,9 @@ impl Headroom {
 
     /// Returns the size that the replies to one pipeline may have.
     pub(super) fn batch_bytes(self) -> usize {
-        usize::try_from(self.free_bytes / FREE_MEMORY_DIVISOR).unwrap_or(usize::MAX)
+        let least = if self.evicts { 0 } else { HARMLESS_BATCH_BYTES };
+        let bytes = (self.free_bytes / FREE_MEMORY_DIVISOR).max(least);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Fails if a reply of this size could make the source evict keys.
