@@ -113,7 +113,7 @@ fn oversized_input_is_rejected_within_a_memory_limit() {
             "record too large",
         ),
         (
-            "(echo '[\"' | tr -d '\\n'; tr '\\0' x <large) | $0 import --check --bucket b --key {id}",
+            "(printf '[\"'; tr '\\0' x <large) | $0 import --check --bucket b --key {id}",
             "record too large",
         ),
     ] {

@@ -147,7 +147,7 @@ fn only_kinds_and_feature_levels_refer_to_value_kinds() {
 fn protocol_imports_follow_the_layers() {
     let layers = &[
         "backoff capacity codec duration fair_queue flow node_set lifecycle principal keyspaces \
-         revocations timestamp",
+         quoting revocations text timestamp",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
          latency lock regions repair top trace value",
         "bucket_group key_change ownership",
@@ -213,7 +213,7 @@ fn crdt_imports_follow_the_layers() {
         "expiry field format op_id retention sync timestamp totals",
         "context operation",
         "value write",
-        "difference properties shared_expiry",
+        "baselines difference properties shared_expiry",
         "index",
         "rules",
         "lazy_index whole",
@@ -225,7 +225,7 @@ fn crdt_imports_follow_the_layers() {
         "trim view",
         "increment late limits obsolete",
         "change visible",
-        "expiry",
+        "expiry snapshots",
         "apply",
         "index",
     ];
@@ -235,7 +235,7 @@ fn crdt_imports_follow_the_layers() {
         "item",
         "cell visibility",
         "state",
-        "no_data resets",
+        "no_data resets snapshots",
         "prune",
         "writer",
         "execute",

@@ -37,8 +37,8 @@ fn serve_once(delay: Duration, status: &'static str, body: &'static str) -> Repo
                 None => {}
             }
         }
-        thread::sleep(delay);
         stream.read_exact(&mut vec![0; length]).unwrap();
+        thread::sleep(delay);
         let headers = format!("etag: \"1\"\r\ncontent-length: {}", body.len());
         write!(
             stream.get_mut(),

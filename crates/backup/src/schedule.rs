@@ -332,8 +332,8 @@ impl Schedule {
     fn damage_warning(&self) -> Option<String> {
         let (_, started_ms) = self.damaged.last()?;
         Some(format!(
-            "backups with missing or archived files: {}, the latest from {}; check the storage's lifecycle \
-             rules, and run `quorate backup verify`",
+            "backups with missing or archived files: {}, the latest from {}; check the storage's \
+             lifecycle rules, and run `quorate backup verify`",
             self.damaged.len(),
             format_timestamp(*started_ms)
         ))

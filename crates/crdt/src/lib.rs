@@ -121,7 +121,7 @@ pub use base::retention::DEFERRED_RETENTION_MS;
 pub use base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 pub use base::sync::SyncState;
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
-pub use base::totals::TOTALS_BYTES_MAX;
+pub use base::totals::{HISTORY_SHARE_DIVISOR, TOTALS_BYTES_MAX};
 pub use base::value::Value;
 pub use base::write::{
     Action, Change, Limits, NewValue, NextDot, Omission, OperationBatch, Write, WriteContext,

@@ -205,8 +205,8 @@ async fn store_file(
     }
 }
 
-/// Makes one attempt to store a value, with the TTL of its bucket. Returns `false` if the key already
-/// had this value. Siblings are replaced, even if they all equal it.
+/// Makes one attempt to store a value, with the TTL of its bucket. Returns `false` if the key
+/// already had this value. Siblings are replaced, even if they all equal it.
 pub(crate) async fn put_if_changed(
     client: &Client,
     bucket: &str,

@@ -58,7 +58,7 @@ pub(crate) async fn report(
     Failure::reported_unless(findings.invalid == 0)
 }
 
-/// Returns the number of valid keys. Fails if others are invalid, unless the import `may_skip` them.
+/// Returns the number of valid keys. Fails for invalid ones, unless the import `may_skip` them.
 pub(crate) async fn count_keys(
     file: &InputFile,
     schema: &Schema,

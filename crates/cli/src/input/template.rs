@@ -57,8 +57,8 @@ impl KeyTemplate {
         })
     }
 
-    /// Returns the key of a record with these field `names`. `text_at` returns the text of the field
-    /// with an index, or `None` if it is not a string or a number.
+    /// Returns the key of a record with these field `names`. `text_at` returns the text of the
+    /// field with an index, or `None` if it is not a string or a number.
     pub(super) fn key(
         &self,
         names: &[impl AsRef<str>],

@@ -15,6 +15,10 @@ use crate::base::wire::{put_i128, read_i128};
 /// The size limit of all counter shards (totals) of one key, in bytes.
 pub const TOTALS_BYTES_MAX: usize = 8 << 20;
 
+/// Earlier versions of totals are added only while all totals use less than this share of their
+/// limit, so that they cause no rejections.
+pub const HISTORY_SHARE_DIVISOR: usize = 64;
+
 /// Returns the size that a total or another metadata item counts toward its budget.
 pub(crate) fn metadata_bytes(item: &Sibling) -> usize {
     /// The storage overhead of an item's dot and expiry time.

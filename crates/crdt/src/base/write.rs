@@ -16,7 +16,7 @@ use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 use crate::base::sync::SyncState;
-use crate::base::totals::TOTALS_BYTES_MAX;
+use crate::base::totals::{HISTORY_SHARE_DIVISOR, TOTALS_BYTES_MAX};
 
 /// A client's write to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -204,7 +204,7 @@ impl Default for Limits {
             items_max: 10_000,
             bytes_max: 1 << 20,
             totals_bytes_max: TOTALS_BYTES_MAX,
-            history_bytes_max: 128 << 10,
+            history_bytes_max: TOTALS_BYTES_MAX / HISTORY_SHARE_DIVISOR,
             id_bytes_max: 4 << 20,
             chunk_ids_max: 64,
             value_bytes_max: 1 << 20,

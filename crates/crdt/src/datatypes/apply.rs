@@ -8,7 +8,8 @@ use crate::base::field::Kind;
 use crate::base::write::{Change, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
 use crate::datatypes::expiry;
-use crate::datatypes::late::{detach_late_items, may_need_snapshots, snapshot_totals};
+use crate::datatypes::late::detach_late_items;
+use crate::datatypes::snapshots::{may_need_snapshots, snapshot_totals};
 
 /// Computes the delta of operations on a counter, set or map.
 pub(super) fn apply(

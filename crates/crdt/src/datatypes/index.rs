@@ -15,8 +15,8 @@ use crate::base::write::{Action, Change, Limits, NextDot, OperationBatch, Write,
 use crate::datatypes::apply::apply;
 use crate::datatypes::change::updated_prefixes;
 use crate::datatypes::item::{ItemPayload, parse};
-use crate::datatypes::late::may_need_snapshots;
 use crate::datatypes::limits::{DuplicateBytes, Entry, VisibleSize};
+use crate::datatypes::snapshots::may_need_snapshots;
 use crate::datatypes::view::View;
 use crate::datatypes::visible::items;
 

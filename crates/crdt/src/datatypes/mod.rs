@@ -15,6 +15,7 @@ mod item;
 mod late;
 mod limits;
 mod obsolete;
+mod snapshots;
 mod targets;
 mod trim;
 mod view;

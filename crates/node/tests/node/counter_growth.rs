@@ -147,7 +147,9 @@ fn bytes_per_counter_and_crash_of_each_replica() {
         let mut sizes = Vec::new();
         for _ in 0..3 {
             c.run_for_handoff();
-            for at in 0..3 {
+            // A key's owner makes all Redis writes. A second one would add to its history.
+            let writers = if kind == BucketKind::Redis { 1 } else { 3 };
+            for at in 0..writers {
                 c.write(at, request.clone());
             }
             sizes.push(totals_bytes(c.record(0, KEY).live()));

@@ -40,7 +40,8 @@ fn byte_fields_of_messages_are_not_encoded_as_numbers() {
         }
         files += 1;
         // These contain no messages.
-        if path.ends_with("codec/mod.rs") || path.ends_with("codec/encode.rs") {
+        let without_messages = ["codec/mod.rs", "codec/encode.rs", "src/text.rs"];
+        if without_messages.iter().any(|file| path.ends_with(file)) {
             continue;
         }
         // An attribute is on the line before its field.

@@ -64,6 +64,8 @@ pub(crate) struct ExclusiveWorkload {
     missing: BTreeMap<&'static str, BucketKind>,
     /// The keys that have a winner, each with the number that it has won.
     won: BTreeSet<(String, i64)>,
+    /// The numbers that were created through a node outside the layout, which has no region.
+    without_region: BTreeSet<String>,
 }
 
 impl ExclusiveWorkload {
@@ -77,6 +79,7 @@ impl ExclusiveWorkload {
                 (DATABASE, BucketKind::Redis),
             ]),
             won: BTreeSet::new(),
+            without_region: BTreeSet::new(),
         }
     }
 
@@ -226,7 +229,9 @@ impl Workload for ExclusiveWorkload {
         };
         world.count(REQUESTS_SUCCEEDED);
         let problem = match (sent.op, number) {
-            (Op::ExpireNumber, 0) => Some("does not find the key"),
+            (Op::ExpireNumber, 0) if !self.without_region.contains(&sent.key) => {
+                Some("does not find the key")
+            }
             (Op::ExpireNumber, _) | (Op::Lock, 0) => None,
             _ if self.won.insert((sent.key.clone(), number)) => None,
             _ => Some("is a second winner"),
@@ -240,6 +245,9 @@ impl Workload for ExclusiveWorkload {
         }
         if sent.op == Op::TakeNumber && number == 1 && !world.healing {
             let key = sent.key.clone();
+            if !world.cluster.is_in_a_live_layout(reply.node) {
+                self.without_region.insert(key.clone());
+            }
             self.expire_number(world, reply.node, key);
         }
     }

@@ -56,16 +56,20 @@ impl SuccessionWorkload {
         [&self.counter, &self.linearizable, &self.redis]
     }
 
-    /// Increments all keys through a node.
-    fn count(&mut self, world: &mut World, node: usize) {
+    /// Returns one increment for each key, and expects them in the final values.
+    fn next_increments(&mut self) -> [Request; 3] {
         self.counted += 1;
         let increment = |key: &ScriptKey| key.change(&Operation::Increment(1), None);
-        let requests: Vec<Request> = vec![
+        [
             increment(&self.counter),
             increment(&self.linearizable),
             self.redis.run("INCR"),
-        ];
-        write_all(world, node, requests);
+        ]
+    }
+
+    /// Increments all keys through a node.
+    fn count(&mut self, world: &mut World, node: usize) {
+        write_all(world, node, self.next_increments().into());
     }
 
     /// Stops a node cleanly, while the others keep counting. It starts again after `down_us`.
@@ -111,7 +115,11 @@ impl SuccessionWorkload {
         world.cluster.hosts[node].disk = sealed;
         world.start(node);
         wait_until_ready(world, node);
-        self.count(world, node);
+        let [counter, linearizable, redis] = self.next_increments();
+        write_all(world, node, vec![counter, redis]);
+        // A node that has detected the rollback rejects linearizable writes while it recovers.
+        world.run_for(SETTLE_US);
+        write_all(world, node, vec![linearizable]);
         world.count("sealed disk started twice");
     }
 }

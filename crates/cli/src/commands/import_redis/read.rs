@@ -9,7 +9,7 @@ use quorate_crdt::redis::to_text;
 use quorate_crdt::{Limits, Value as TypedValue};
 use quorate_protocol::KEY_BYTES_MAX;
 use quorate_redis::{RedisValue, Score};
-use redis::{Cmd, Value as Response, cmd};
+use redis::{Cmd, ServerError, Value as Response, cmd};
 
 use super::memory::MemoryGuard;
 use super::source::RedisSource;
@@ -285,8 +285,8 @@ impl Reader<'_> {
                 }
                 _ => {
                     // Only a changed type is specific to this key, unlike a missing permission.
-                    if !matches!(content, Response::ServerError(error) if error.code() == "WRONGTYPE")
-                    {
+                    let is_wrong_type = |error: &ServerError| error.code() == "WRONGTYPE";
+                    if !matches!(content, Response::ServerError(error) if is_wrong_type(error)) {
                         self.source.parse::<()>(std::mem::take(content))?;
                     }
                     ImportAction::Skip("key changed during the read".to_owned())

@@ -68,6 +68,7 @@ impl KeyMutation {
             tombstones_kept_ms: write.tombstones_kept_ms,
             chunk_ids_max: write.chunk_ids_max,
             totals_bytes_max: write.totals_bytes_max,
+            history_bytes_max: write.totals_bytes_max / quorate_crdt::HISTORY_SHARE_DIVISOR,
             id_bytes_max: write.id_bytes_max,
             ..Limits::default()
         };
