@@ -141,9 +141,9 @@ impl ClockSkewMonitor {
         }
     }
 
-    /// Whether any peer has reported its time.
-    pub(crate) fn has_peer_samples(&self) -> bool {
-        !self.others.is_empty()
+    /// Whether any of these peers has sent a clock sample.
+    pub(crate) fn has_sample_from(&self, peers: &BTreeSet<MachineId>) -> bool {
+        peers.iter().any(|peer| self.others.contains_key(peer))
     }
 
     /// Discards the state of a machine that is no longer a peer.

@@ -97,9 +97,10 @@ impl Node {
         }
         // Peers send a clock sample as soon as they connect. A node that is in no layout receives
         // none, and needs none to forward requests.
-        let has_peer_up = !self.cx.up_clock_voters().is_empty();
+        let voters = self.cx.up_clock_voters();
+        let awaits_sample = !voters.is_empty() && !self.cx.clocks.has_sample_from(&voters);
         let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
-        if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_peer_samples() {
+        if region.is_some() && is_unchecked && awaits_sample {
             return Err("waiting for the initial clock skew check".to_owned());
         }
         if !self.cx.may(Permission::BeReady) {

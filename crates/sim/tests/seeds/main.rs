@@ -313,6 +313,13 @@ fn conditional_writes_have_one_winner_while_the_home_moves() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_restarted_node_is_ready_only_after_its_clock_check() {
+    let profile = Profile::focused(TargetScenario::Successions);
+    hold([(179_953_828_800_005, profile)], &[]);
+}
+
+#[test]
 fn a_write_succeeds_at_a_replica_that_leaves_and_returns_meanwhile() {
     hold([(179_951_848_600_028, Profile::HOME_MOVES)], &[]);
 }
