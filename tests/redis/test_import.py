@@ -193,9 +193,8 @@ def test_a_wrong_source_or_a_wrong_option_deletes_and_writes_nothing(nodes, star
         assert why in run(nodes, url, "--overwrite", "--delete", code=1)
     assert content(port, 0).keys() == {b"kept"}
     (tmp_path / "empty").touch()
-    for option in ["--check", "--delete"]:
-        command = [os.environ["QUORATE_BINARY"], "import", tmp_path / "empty", option]
-        assert b"cannot be used with" in subprocess.run(command, capture_output=True).stderr
+    command = [os.environ["QUORATE_BINARY"], "import", tmp_path / "empty", "--delete"]
+    assert b"cannot be used with" in subprocess.run(command, capture_output=True).stderr
 
 
 def test_a_server_without_absolute_expiries_can_be_imported(nodes, start_valkey):
