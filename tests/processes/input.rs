@@ -41,7 +41,11 @@ fn records_are_checked_before_the_first_write() {
     assert_eq!(cluster.ok(&["get", "users", "acme/007"]).text(), expected);
     let exported = run(&cluster, 0, "export users");
     assert_says(&exported, r#""content_type":"application/json","expires":"#);
-    let again = run(&cluster, 0, &format!("{import} --skip-invalid --overwrite"));
+    let again = run(
+        &cluster,
+        0,
+        &format!("{import} --skip-invalid --overwrite --value-bytes-max 99"),
+    );
     assert_says(&again, "2 unchanged");
 }
 

@@ -39,10 +39,10 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
         }
         ["import"] if !flags.has("url") => {
             flags.reject(&["from_ca", "from_certificate"], "requires --from")?;
-            if flags.has("dirs") {
+            if flags.has("dirs") || flags.has("key") {
                 return Ok(());
             }
-            flags.reject(&["value_bytes_max"], "requires --dir or --from")
+            flags.reject(&["value_bytes_max"], "requires --key, --dir or --from")
         }
         ["bench"]
             if !flags.has("overwrite")

@@ -66,8 +66,11 @@ pub(super) fn read(
         if index > header.row && row.iter().any(|cell| !cell.trim().is_empty()) {
             let line_breaks = row.as_slice().matches('\n').count() as u64;
             let position = Position::Line(previous_line - line_breaks);
-            let record =
-                check_quotes(&row, &raw).and_then(|()| header.to_record(&row, &schema.key));
+            let record = match check_quotes(&row, &raw) {
+                // Skipping this row would also drop the rows that it has swallowed.
+                Err(reason) if line_breaks > 0 => return Err(format!("{position}: {reason}")),
+                checked => checked.and_then(|()| header.to_record(&row, &schema.key)),
+            };
             visit(position, record)?;
         }
     }
@@ -95,14 +98,16 @@ fn check_quotes(row: &StringRecord, raw: &[u8]) -> Result<(), String> {
     let mut offset = blank_lines.count();
     for (index, cell) in row.iter().enumerate() {
         let rest = raw.get(offset..).unwrap_or_default();
-        if !rest.starts_with(b"\"") {
+        // After a space, the parser takes a quote for text, and splits the cell at its delimiters.
+        if !rest.starts_with(b"\"") && !cell.trim_start().starts_with('"') {
             offset += cell.len() + 1;
             continue;
         }
         let quoted = format!("\"{}\"", cell.replace('"', "\"\""));
         if !rest.starts_with(quoted.as_bytes()) {
             return Err(format!(
-                "misplaced quote in column {}; quote the whole cell, and double the quotes in it",
+                "misplaced quote in column {}; quote the whole cell without spaces around it, \
+                 and double the quotes in it",
                 index + 1
             ));
         }

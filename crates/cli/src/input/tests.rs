@@ -157,9 +157,13 @@ fn problems_name_their_place_and_cause() {
         ),
         (
             "id,a\n1,\"x\n2,y\n3,\"z\"\n",
-            "line 2: misplaced quote in column 2",
+            "error: line 2: misplaced quote in column 2",
         ),
         ("key,a\n1,x\n2,id\n3,y\n", "header not found"),
+        (
+            "id,a,b\n1, \"x,y\"\n",
+            "line 2: misplaced quote in column 2",
+        ),
         (",id\n0,1\n", "line 2: column 1 has no name"),
         (
             "id,a\n1,x\n2,\"y\n3,z\n",
