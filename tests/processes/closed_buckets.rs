@@ -112,7 +112,10 @@ fn no_interface_serves_a_bucket_until_its_restore_is_complete() {
     let shown = run(&cluster, 0, "bucket show carts -o json").json();
     assert_eq!(shown["closed"], true);
     let listed = run(&cluster, 0, "bucket list");
-    assert!(listed.stderr.contains("'carts' --continue"), "{listed:?}");
+    assert!(
+        listed.stderr.contains("--bucket carts --continue"),
+        "{listed:?}"
+    );
 
     run(&cluster, 0, &format!("{restore} --continue"));
     assert_eq!(redis.call(&["INCR", "hits"]), ":42");

@@ -363,7 +363,7 @@ fn home_remark(
     }
     Some(format!(
         "{mismatch}; to move it, run `quorate keyspace alter {} --home {}` and apply the change",
-        shell_word(&keyspace),
+        shell_word(keyspace),
         shell_word(wanted)
     ))
 }

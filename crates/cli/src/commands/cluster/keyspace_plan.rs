@@ -217,7 +217,7 @@ impl KeyspacePlan {
             if self.before.replication.covers(region) && !others.is_empty() {
                 message += &format!(
                     " To exclude this region, run `quorate keyspace alter {} --regions {}`.",
-                    shell_word(&name),
+                    shell_word(name),
                     shell_word(&others.join(","))
                 );
             }
