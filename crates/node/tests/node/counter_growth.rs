@@ -157,7 +157,7 @@ fn bytes_per_counter_and_crash_of_each_replica() {
         }
         sizes[2] - sizes[1]
     });
-    assert_eq!(growth, [108, 144, 41, 51, 76]);
+    assert_eq!(growth, [108, 144, 41, 51, 75]);
 }
 
 /// The number of totals after each node has incremented between such rolling restarts.

@@ -672,7 +672,7 @@ impl fmt::Display for Rejection {
                 entry.name
             ),
             Rejection::BucketClosed(name) => {
-                let name = crate::escape(name);
+                let name = crate::quoting::escape(name);
                 write!(f, "bucket closed: '{name}' is being restored from a backup")
             }
             Rejection::DiskFull { free, needed } => {
