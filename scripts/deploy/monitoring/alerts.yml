@@ -10,8 +10,9 @@
 # address. A machine adds the label `node`, so group and match by both. For a node that has failed
 # or hangs, a machine exports only quorate_ready, and therefore no quorate_uptime_seconds.
 #
-# Each `runbook_url` is a path in the repository. To make it a link, put the address of your copy of
-# the guides before it.
+# Each `runbook_url` leads to the guides that the Debian package installs. To link to a copy on the
+# web instead, set the external label `quorate_docs_url`
+# (docs/operating/monitoring.md#runbook-links).
 #
 # docs/reference/warnings.md#alerts lists the alert for each warning of `quorate status`. Nodes of
 # version 0.2 do not export quorate_warning, so rules that also use other metrics still cover them.
@@ -35,7 +36,7 @@ groups:
           summary: Most nodes are down or not ready
           description: >-
             Only {{ $value }} nodes are ready. Quorum requests or layout changes are failing.
-          runbook_url: docs/operating/failures.md#quorum-loss
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#quorum-loss'
 
       - alert: QuorateHighErrorRate
         # Rejections for which the client is the reason do not count.
@@ -57,7 +58,7 @@ groups:
           description: >-
             {{ $value | humanizePercentage }} of client requests to
             {{ or $labels.node $labels.instance }} were rejected or timed out in the last 5 minutes.
-          runbook_url: docs/operating/failures.md#failed-requests
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#failed-requests'
 
       - alert: QuorateNodeDown
         # quorate_ready without an uptime is a failed or hung node of a running machine.
@@ -70,7 +71,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} has failed, hangs or cannot be scraped. Other
             nodes are serving its requests.
-          runbook_url: docs/operating/failures.md#node-down
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#node-down'
 
       - alert: QuorateNodeNotReady
         expr: >-
@@ -85,7 +86,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} is up but rejecting some requests, because of a
             failed or stalled disk, too few reachable peers, or data recovery.
-          runbook_url: docs/operating/failures.md#node-not-ready
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#node-not-ready'
 
       - alert: QuorateNodeUnhealthy
         # A flapping node misses scrapes, and a slow one may recover between relapses.
@@ -98,7 +99,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} is much slower than its peers, is flapping, or
             has a stalled disk. Do not restart other nodes.
-          runbook_url: docs/operating/failures.md#unhealthy-node
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#unhealthy-node'
 
       - alert: QuorateNodePartitioned
         # If a node is down, QuorateNodeDown reports it.
@@ -114,7 +115,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} is connected to only {{ $value }} peers, although
             all nodes are up.
-          runbook_url: docs/operating/failures.md#network-partition
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#network-partition'
 
       - alert: QuorateDiskNearlyFull
         expr: >-
@@ -131,7 +132,7 @@ groups:
           description: >-
             Only {{ $value | humanize1024 }}B free on {{ or $labels.node $labels.instance }}. The
             node stops storing values when free space drops below disk_reserve.
-          runbook_url: docs/operating/failures.md#low-disk-space
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#low-disk-space'
 
       - alert: QuorateDiskSlow
         expr: >-
@@ -145,7 +146,7 @@ groups:
           description: >-
             The disk backlog of {{ or $labels.node $labels.instance }} is full or nearly full. At
             its limit, the node rejects writes.
-          runbook_url: docs/operating/failures.md#slow-disk
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#slow-disk'
 
       - alert: QuorateDiskCorrupt
         expr: >-
@@ -158,7 +159,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} has corrupt records, or found some in the last
             hour. It repairs them from other replicas.
-          runbook_url: docs/operating/failures.md#corrupt-records
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#corrupt-records'
 
       - alert: QuorateGcBacklog
         expr: quorate_gc_backlog_age_seconds > 3600
@@ -169,7 +170,7 @@ groups:
           description: >-
             Garbage collection on {{ or $labels.node $labels.instance }} is overdue by
             {{ $value | humanizeDuration }}. Deleted and expired keys are not fully reclaimed.
-          runbook_url: docs/operating/maintenance.md#tombstone-garbage-collection
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/maintenance.md#tombstone-garbage-collection'
 
       - alert: QuorateHintsFull
         # The warning does not name the peer, so take the one for which the node holds the most.
@@ -192,7 +193,7 @@ groups:
           description: >-
             Peers hold {{ $value | humanize1024 }}B of hints for {{ $labels.peer }} after a long
             outage. At the limit, writes get fewer acknowledgements and may fail.
-          runbook_url: docs/operating/maintenance.md#hints
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/maintenance.md#hints'
 
       - alert: QuorateHintsPending
         # The label `peer` is a node's name. A node has quorate_node_info only while it is up.
@@ -207,7 +208,7 @@ groups:
           description: >-
             Peers hold {{ $value }} hints for {{ $labels.peer }}, although it has been up for an
             hour. A hint may be the only copy of a write.
-          runbook_url: docs/operating/maintenance.md#hints
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/maintenance.md#hints'
 
       - alert: QuorateNodeCatchingUp
         # Every restart causes this warning for a while, also on the peers of the restarted node.
@@ -222,7 +223,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} has been fetching missed writes for an hour. Do
             not stop other nodes.
-          runbook_url: docs/operating/maintenance.md#repair
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/maintenance.md#repair'
 
       - alert: QuorateRepairOverdue
         # quorate_ready without an uptime is a failed or hung node of a running machine.
@@ -238,7 +239,7 @@ groups:
             {{ or $labels.node $labels.instance }} has not compared one of its partitions with
             another replica for {{ $value | humanizeDuration }}. Inconsistencies are not being
             repaired.
-          runbook_url: docs/operating/maintenance.md#repair
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/maintenance.md#repair'
 
       - alert: QuorateClockSkew
         # Compares each node's offset from the clock of Prometheus with the median offset. As in
@@ -262,7 +263,7 @@ groups:
           description: >-
             The clock of {{ or $labels.node $labels.instance }} is off by more than 5 seconds. From
             30 minutes, the node rejects timestamped writes.
-          runbook_url: docs/operating/failures.md#clock-skew
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/failures.md#clock-skew'
 
       - alert: QuorateSecretMismatch
         # One alert for the cluster, because both sides report a mismatch, and the node with the
@@ -276,7 +277,7 @@ groups:
           description: >-
             Nodes have different `secret` files, so they reject each other's contexts.
             `quorate status` names the nodes to correct.
-          runbook_url: docs/reference/warnings.md#clocks-and-security
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/reference/warnings.md#clocks-and-security'
 
       - alert: QuorateSettingsMismatch
         # Settings differ during the rolling restart that changes them.
@@ -291,7 +292,7 @@ groups:
           description: >-
             The nodes use {{ $value }} different values of {{ $labels.setting }}.
             quorate_cluster_setting shows the value of each node.
-          runbook_url: docs/reference/warnings.md#nodes
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/reference/warnings.md#nodes'
 
       - alert: QuorateLayoutOutdated
         expr: quorate_layout_version < scalar(max(quorate_layout_version))
@@ -303,7 +304,7 @@ groups:
           description: >-
             {{ or $labels.node $labels.instance }} still uses layout {{ $value }}, so requests
             between it and other nodes fail.
-          runbook_url: docs/reference/warnings.md#layout-changes-and-upgrades
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/reference/warnings.md#layout-changes-and-upgrades'
 
       - alert: QuorateCertificateExpiring
         # A timer that renews certificates once a day needs up to a day.
@@ -316,7 +317,7 @@ groups:
           description: >-
             The certificate for {{ or $labels.node $labels.instance }} is due for renewal. Once it
             expires, the node cannot connect to its peers.
-          runbook_url: docs/operating/certificates.md#renew-certificates
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/certificates.md#renew-certificates'
 
       - alert: QuorateCaExpiring
         # One alert for all nodes and gateways. A gateway reports 0 until it has connected.
@@ -328,7 +329,7 @@ groups:
           description: >-
             All certificates of this CA expire with it, even if they are renewed. Rotate the CA.
             quorate_ca_expiration_timestamp_seconds shows which nodes and gateways still use it.
-          runbook_url: docs/operating/certificates.md#rotate-the-ca
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/certificates.md#rotate-the-ca'
 
       - alert: QuorateBackupFailing
         # No node could make a backup, or the latest one is old or partial. If you set
@@ -351,7 +352,7 @@ groups:
           description: >-
             Backups have failed on all nodes for 30 minutes, or the latest backup is partial,
             missing or overdue. `quorate status` shows the cause.
-          runbook_url: docs/operating/backups.md#scheduled-backups
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/backups.md#scheduled-backups'
 
       - alert: QuorateHighReplicationLag
         # The warning does not name the saturated link, so take the node's link with the most lag.
@@ -371,7 +372,7 @@ groups:
           description: >-
             Region {{ $labels.to_region }} is {{ $value | humanizeDuration }} behind region
             {{ $labels.from_region }}.
-          runbook_url: docs/operating/regions.md#region-isolation
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/regions.md#region-isolation'
 
       - alert: QuoratePartitionTooLarge
         expr: >-
@@ -385,7 +386,7 @@ groups:
           description: >-
             A partition on {{ or $labels.node $labels.instance }} has {{ $value | humanize1024 }}B,
             at least four times the average. This is usually caused by a very large key group.
-          runbook_url: docs/operating/maintenance.md#large-groups
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/operating/maintenance.md#large-groups'
 
       - alert: QuorateClusterWarning
         # Many nodes report each of these warnings, so they share one alert.
@@ -398,7 +399,7 @@ groups:
         annotations:
           summary: The cluster has the warning {{ $labels.code }}
           description: Run `quorate status` for the details and the remedy.
-          runbook_url: docs/reference/warnings.md
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/reference/warnings.md'
 
       - alert: QuorateNodeWarning
         # All warnings that have no other alert, including those of later versions.
@@ -415,4 +416,4 @@ groups:
         annotations:
           summary: Node {{ or $labels.node $labels.instance }} has the warning {{ $labels.code }}
           description: Run `quorate status` for the details and the remedy.
-          runbook_url: docs/reference/warnings.md
+          runbook_url: '{{ or $externalLabels.quorate_docs_url "file:///usr/share/doc/quorate/" }}docs/reference/warnings.md'

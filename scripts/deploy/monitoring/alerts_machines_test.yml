@@ -214,13 +214,13 @@ tests:
               summary: High request failure rate on a
               description: >-
                 2% of client requests to a were rejected or timed out in the last 5 minutes.
-              runbook_url: docs/operating/failures.md#failed-requests
+              runbook_url: file:///usr/share/doc/quorate/docs/operating/failures.md#failed-requests
           - exp_labels: {instance: db3, severity: critical}
             exp_annotations:
               summary: High request failure rate on db3
               description: >-
                 2% of client requests to db3 were rejected or timed out in the last 5 minutes.
-              runbook_url: docs/operating/failures.md#failed-requests
+              runbook_url: file:///usr/share/doc/quorate/docs/operating/failures.md#failed-requests
 
   # Only node a has warnings, so the larger values of its sibling do not select the peer or region.
   - interval: 1m

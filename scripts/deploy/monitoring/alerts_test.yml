@@ -329,3 +329,22 @@ tests:
             value: 1
           - labels: '{alertname="QuorateHintsPending", peer="node-2", severity="warning"}'
             value: 1
+
+  # The external label replaces the start of each runbook link. alerts_machines_test.yml covers the
+  # default.
+  - interval: 1m
+    external_labels: {quorate_docs_url: "http://localhost/quorate/"}
+    input_series:
+      - series: quorate_secret_mismatch_peers{instance="node-1"}
+        values: 1x10
+    alert_rule_test:
+      - alertname: QuorateSecretMismatch
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: The cluster secret differs between nodes
+              description: >-
+                Nodes have different `secret` files, so they reject each other's contexts.
+                `quorate status` names the nodes to correct.
+              runbook_url: http://localhost/quorate/docs/reference/warnings.md#clocks-and-security
