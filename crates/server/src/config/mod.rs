@@ -10,7 +10,8 @@
 //! relative to the current directory.
 //!
 //! To add a setting, add a row to `table.rs`. A frontend or backup setting also needs a field in
-//! `frontends.rs` or `backups.rs`.
+//! `frontends.rs` or `backups.rs`. Then `QUORATE_UPDATE_DOCS=1 cargo test -p quorate-server --lib
+//! the_settings_reference` updates `docs/reference/settings.md`.
 
 mod backups;
 mod changed_defaults;
@@ -21,6 +22,8 @@ mod frontends;
 mod key;
 mod machine;
 mod parse;
+#[cfg(test)]
+mod reference;
 mod reserve;
 mod shared;
 mod size;

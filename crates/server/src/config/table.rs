@@ -1,5 +1,5 @@
-//! The table of settings, from which `--help`, the fields of [`NodeConfig`] and their parsing are
-//! generated.
+//! The table of settings, from which `--help`, the fields of [`NodeConfig`], their parsing and
+//! `docs/reference/settings.md` are generated.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -193,7 +193,7 @@ settings! {
          256 MiB";
     http_response_bytes_max -> Option<usize> = size_or_auto(0), Shared, default "auto",
         "memory limit for buffered HTTP responses; auto: derived from memory_bytes, up to 256 MiB";
-    notify_backlog_bytes: usize = size(0, 1 << 32), Shared, default "33554432",
+    notify_backlog_bytes: usize = size(0, 1 << 32), Shared, default "32 MiB",
         "notification backlog size for watches and pub/sub (at least 3x the largest message); 0 \
          disables pub/sub and switches watches to polling";
     http_client_percent -> usize = size(1, 100), Shared, default "50",
@@ -218,7 +218,7 @@ settings! {
         "maximum percentage of reads to hedge when a replica is slow; 0 disables hedging";
     background_bytes_per_second: usize = size(1, usize::MAX), Shared, default "10 MiB",
         "background disk I/O limit in bytes per second; applies separately to hinted handoff, \
-         read repair, tombstone garbage collection and backups";
+         read repair, tombstone garbage collection, scrubs and scheduled backups";
     anti_entropy_bytes_per_second: usize = size(1, usize::MAX), Shared, default "20 MiB",
         "anti-entropy bandwidth limit (sent and received) in bytes per second; also limits \
          cross-region partition streaming";
@@ -226,7 +226,8 @@ settings! {
         "bandwidth limit for streaming partitions from the local region, in bytes per second";
     disk_reserve: DiskReserve = disk_reserve, Shared, default "auto",
         "minimum free disk space, such as \"2 GiB\" or \"5%\", below which new values are \
-         rejected; auto: 5%, clamped to 1-4 GiB; 0 disables the reserve";
+         rejected; auto: 5%, clamped to 1-4 GiB and at most 25% of the disk; 0 disables the \
+         reserve";
     backup_location -> Option<String> = or_none(text), Shared, default "none",
         "location for scheduled backups: a directory shared by all nodes, or a URL such as \
          \"s3://bucket/path\"";
