@@ -7,7 +7,11 @@ use serde_json::Value as Json;
 /// An enum with more variants than this is documented simply as a string.
 const WORDS_MAX: usize = 8;
 
-/// Returns the file names and contents of the pages: two for requests, and four for JSON schemas.
+/// The schemas of request traces. Responses for keys contain them, but they are unstable.
+const TRACE_SCHEMAS: [&str; 4] = ["Explanation", "ReplicaTrace", "StepKind", "TraceStep"];
+
+/// Returns the file names and contents of the pages: two for requests, and one for the stable JSON
+/// schemas. Links to unstable schemas lead to the OpenAPI document.
 pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
     let mut data_references = BTreeSet::new();
     let operations = object_entries(&document["paths"]).flat_map(|(_, path)| object_entries(path));
@@ -15,50 +19,35 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
         collect_references(document, operation, &mut data_references);
     }
     let (main_page, locks) = render_request_pages(document);
-    let mut pages = vec![
-        ("http.md", main_page),
-        ("http-data.md", introduction("keys and buckets")),
-        ("http-cluster.md", unstable_introduction("cluster")),
-        ("http-layouts.md", unstable_introduction("layouts")),
-        ("http-explain.md", unstable_introduction("request traces")),
-        ("http-locks.md", locks),
-    ];
+    let mut data_page = "# HTTP schemas: keys and buckets\n\nThis generated page lists JSON \
+                         schemas used in the [HTTP reference](http.md).\n"
+        .to_owned();
     let mut links = vec![("http.md", "problems".to_owned())];
+    let mut unstable_anchors = Vec::new();
     for (name, schema) in object_entries(&document["components"]["schemas"]) {
         let is_data = data_references.contains(format!("#/components/schemas/{name}").as_str());
-        let topic = match name.as_str() {
-            "Explanation" | "ReplicaTrace" | "StepKind" | "TraceStep" => 4,
-            _ if is_data => 1,
-            "NodeProgress" | "NodePlan" => 3,
-            _ if name.starts_with("Layout") => 3,
-            _ => 2,
-        };
-        let (file, page) = &mut pages[topic];
-        *page += &format!("\n## {name}\n\n{}", describe_schema(document, schema));
-        links.push((*file, name.to_lowercase()));
+        if is_data && !TRACE_SCHEMAS.contains(&name.as_str()) {
+            data_page += &format!("\n## {name}\n\n{}", describe_schema(document, schema));
+            links.push(("http-data.md", name.to_lowercase()));
+        } else {
+            unstable_anchors.push(name.to_lowercase());
+        }
     }
+    let mut pages = vec![
+        ("http.md", main_page),
+        ("http-data.md", data_page),
+        ("http-locks.md", locks),
+    ];
     // `describe_type` emits same-page links. Add the file name if the section is on another page.
     for (current_file, page) in &mut pages {
         for (file, anchor) in links.iter().filter(|(file, _)| file != current_file) {
             *page = page.replace(&format!("(#{anchor})"), &format!("({file}#{anchor})"));
         }
+        for anchor in &unstable_anchors {
+            *page = page.replace(&format!("(#{anchor})"), "(openapi.json)");
+        }
     }
     pages
-}
-
-fn introduction(topic: &str) -> String {
-    format!(
-        "# HTTP schemas: {topic}\n\nThis generated page lists JSON schemas used in the [HTTP \
-         reference](http.md).\n"
-    )
-}
-
-fn unstable_introduction(topic: &str) -> String {
-    format!(
-        "{}\n**These schemas are unstable:** they may [change in any \
-         version](../operating/compatibility.md).\n",
-        introduction(topic)
-    )
 }
 
 /// Collects all schema references that are reachable from `value`.
@@ -82,8 +71,8 @@ fn render_request_pages(document: &Json) -> (String, String) {
         "# HTTP reference\n\nThis page is generated from the [OpenAPI document](openapi.json), \
          which every node serves at\n`/openapi.json`. See [the guides](../using/keys.md) for \
          usage. JSON schemas are listed\nseparately for [keys and buckets](http-data.md). Those \
-         for [the cluster](http-cluster.md),\n[layouts](http-layouts.md) and [request \
-         traces](http-explain.md) are unstable.\n\n{}\n",
+         for the cluster, layouts and request traces may\n[change in any \
+         version](../operating/upgrading.md), and are only in the OpenAPI document.\n\n{}\n",
         str_or_empty(&document["info"]["description"])
     );
     page += "\nCommon response headers:\n\n| header | description |\n|---|---|\n";
