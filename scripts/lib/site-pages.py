@@ -22,7 +22,6 @@ from pathlib import Path
 
 HOME = "README.md"
 INDEX = "docs/README.md"
-DECISIONS = "docs/decisions"
 INTERNALS = "Internals"
 IMAGES = (".png", ".svg")
 
@@ -169,19 +168,15 @@ class Site:
     def write_contents(self):
         parts = self.parts()
         rest = sorted(set(self.titles).difference([HOME, INDEX], *parts.values()))
-        decisions = [path for path in rest if path.startswith(f"{DECISIONS}/")]
         sources = [path for path in rest if not path.endswith(".md")]
-        others = [path for path in rest if path not in decisions + sources]
+        others = [path for path in rest if path.endswith(".md")]
 
         lines = [self.entry(HOME), self.entry(INDEX)]
         for name, pages in parts.items():
             if name == INTERNALS:
                 lines.append("\n---")
             lines.append(f"\n# {name}\n")
-            for page in pages:
-                lines.append(f"- {self.entry(page)}")
-                if page == f"{DECISIONS}/README.md":
-                    lines += [f"  - {self.entry(path)}" for path in decisions]
+            lines += [f"- {self.entry(page)}" for page in pages]
             if name == "Reference":
                 lines.append("- [Rust API](api.md)")
         lines.append("\n# From the repository\n")
