@@ -1,5 +1,5 @@
 //! The harness of the Rust benchmarks in `benches/benches`, and of the load generator in
-//! `benches/compare`. `benches/README.md` lists the programs and their results.
+//! `benches/compare`. `benches/README.md` lists the programs.
 //!
 //! The benchmarks report CPU time where they can, because other processes on the machine affect it
 //! much less than latency and throughput. Every function panics if a measurement fails.
