@@ -1,4 +1,4 @@
-//! Runs the example configuration of `docs/operating/checklist.md`.
+//! Runs the example configuration of `docs/operating/installing.md`.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use quorate_tests::{Cluster, START_MAX, free_address, wait_until};
 use crate::access::write_certificate;
 use crate::common::{assert_says, run};
 
-const CHECKLIST: &str = include_str!("../../docs/operating/checklist.md");
+const CHECKLIST: &str = include_str!("../../docs/operating/installing.md");
 
 #[test]
 fn a_node_runs_with_the_example_configuration() {
