@@ -16,7 +16,7 @@ from resp import Client, Error, encode
 from sites import eventually
 
 HERE = Path(__file__).parent
-GUIDE = HERE.parents[1] / "docs/using/channels.md"
+GUIDE = HERE.parents[1] / "docs/using/redis.md"
 
 
 @contextmanager

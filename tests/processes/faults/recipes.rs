@@ -1,4 +1,5 @@
-//! The anomalies that `docs/using/limitations.md` admits after an unknown outcome, and its recipes.
+//! The anomalies that `docs/reference/limitations.md` admits after an unknown outcome, and its
+//! recipes.
 //!
 //! In each test, the first replica runs a write while it loses its network. A client continues at
 //! another node, and then the first replica returns.

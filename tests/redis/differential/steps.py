@@ -2,7 +2,7 @@
 
 Quorate runs a step first. `mirror` then gets its reply, and returns the commands for Valkey. So
 Valkey can follow where Quorate was free to choose. Each difference that `check` allows is in the
-section "Differences from Redis" or "Scripts" of docs/using/redis.md.
+section "Differences from Redis" or "Scripts" of docs/reference/redis.md.
 """
 
 import hashlib
