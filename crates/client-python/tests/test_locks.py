@@ -1,4 +1,4 @@
-"""Tests locks and fencing tokens, and runs the examples of the guide "Choosing consistency"."""
+"""Tests locks and fencing tokens, and runs the examples of the guides on locks and consistency."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from quorate_client import (
     LockLostError,
 )
 
-GUIDE = Path(__file__).parents[3] / "docs/using/consistency.md"
+ROOT = Path(__file__).parents[3]
+GUIDES = [ROOT / "docs/using/consistency.md", ROOT / "docs/using/locks.md"]
 LEASE_S = 2
 # The bound of each wait. Most of it is a margin for busy machines.
 WAIT_MAX_S = 30
@@ -40,9 +41,10 @@ def locks(url: str) -> Iterator[Bucket]:
 
 @pytest.fixture
 def guide() -> dict[str, Any]:
-    """The functions of the guide."""
+    """The functions of the guides."""
     names: dict[str, Any] = {}
-    exec("\n\n".join(re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)), names)
+    for page in GUIDES:
+        exec("\n\n".join(re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)), names)
     return names
 
 

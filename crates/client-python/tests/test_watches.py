@@ -31,7 +31,7 @@ from quorate_client import (
 )
 
 Connect = Callable[..., Client]
-GUIDE = Path(__file__).parents[3] / "docs/using/watch-examples.md"
+GUIDE = Path(__file__).parents[3] / "docs/using/watches.md"
 
 
 @pytest.fixture(autouse=True)

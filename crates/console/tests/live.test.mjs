@@ -7,7 +7,7 @@ import { createServer } from "node:http";
 import { after, afterEach, before, test } from "node:test";
 import { Cluster, isReady, startBrowser, until } from "./cluster.mjs";
 
-const guide = await readFile("../../docs/using/watch-examples.md", "utf8");
+const guide = await readFile("../../docs/using/watches.md", "utf8");
 const example = (language) => guide.split(`\`\`\`${language}\n`)[1].split("```")[0];
 
 let cluster;

@@ -1,4 +1,4 @@
-// Takes the pictures for docs/using/console.md. The same pages in dark and on a phone go to
+// Takes the pictures for docs/using/tour.md. The same pages in dark and on a phone go to
 // target/console.
 //
 // usage: npm run screenshots
