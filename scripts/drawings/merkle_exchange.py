@@ -1,4 +1,4 @@
-"""A Merkle exchange. See crates/merkle and docs/decisions/0015-exchanges.md."""
+"""A Merkle exchange. See crates/merkle and docs/design/protocol.md#anti-entropy."""
 
 from canvas import SMALL, Canvas
 

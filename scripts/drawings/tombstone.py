@@ -1,4 +1,4 @@
-"""The life of a tombstone. See decisions 16 and 51, and crates/node/src/replica/deletion."""
+"""The life of a tombstone. See rules R14 and R15 in docs/design/protocol.md."""
 
 from canvas import SMALL, Canvas
 

@@ -23,6 +23,19 @@
 //! assert!(shop.check(&Request::Describe).is_ok());
 //! assert!(shop.check(&Request::Status).is_err());
 //! ```
+//!
+//! # Reasons
+//!
+//! - The table is one document, so that a node needs one small read for all credentials. Concurrent
+//!   changes become siblings, which merge: the result has the credentials of both, and a revocation
+//!   wins.
+//! - It is read only from primaries. A fallback without a hint would report that there is no table,
+//!   and the node would reject everyone.
+//! - Tokens have 256 random bits, so a fast hash (BLAKE3) protects them as well as a slow one.
+//! - Roles are not written into certificates, because each change would need a new certificate.
+//! - The operator's certificate (`cli`) has all roles without an entry, because it must work while
+//!   the table is unreadable. So has the holder of the CA's key (`authority`), who can create any
+//!   certificate anyway.
 
 pub mod audit;
 mod first_token;

@@ -41,6 +41,26 @@
 //!
 //! Everything is compressed, padded, and then encrypted with a [`Key`] that only the operator has.
 //!
+//! # Reasons
+//!
+//! - A listing returns a hash of each key's live dots, which the next backup compares. So no node
+//!   has to remember what was backed up. Merkle trees would not do, because replicas differ for a
+//!   moment after each write, and a CRDT's digest can change without its value.
+//! - There is no lock. Concurrent backups waste work, but harm nothing, so scheduled backups need
+//!   no leader.
+//! - Blocks are padded, because a client could store a guess beside a secret value, and see whether
+//!   both compress well together. An attacker who can try in many backups still learns something.
+//! - An unreadable bucket is not copied from the previous backup, because the new one would look
+//!   complete, and a restore would silently return data of any age.
+//! - The bucket list comes from all reachable nodes, and needs no quorum, because backups matter
+//!   most during failures.
+//! - A restore creates new dots, because a vnode rejects those that it has seen. So earlier
+//!   contexts are of no use afterwards.
+//! - A restore closes its bucket to clients. Otherwise, a delete of a key that is not restored yet
+//!   would leave no trace, and `INCR` would return a wrong total.
+//! - Credentials come from the latest backup, not the chosen one, so that revocations are restored
+//!   too.
+//!
 //! # Later versions
 //!
 //! Every later version can read the backups of this one. Manifests and the lists in data files are

@@ -14,6 +14,10 @@ use crate::{Dot, DotRange};
 /// Eviction is random, because LRU would always miss if clients cycle through more keys than the
 /// cache holds.
 ///
+/// A range must not come from the stored record instead. A vnode that has silently lost a record
+/// may get older tombstones back, and so forget its last dot. Its next range would cover that dot,
+/// and the next overwrite would delete a value that other replicas still have.
+///
 /// ```
 /// use quorate_causal::{Actor, Dot, DotCache};
 ///

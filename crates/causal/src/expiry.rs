@@ -6,6 +6,9 @@
 //! The expiry time of a CRDT covers each item that is written before the deadline, even if the
 //! writer does not know about it. A later item starts a new value. Items store their write time for
 //! this decision.
+//!
+//! A change keeps the value's dot. Writing the value again with a new dot would conflict with a
+//! concurrent put, and a version vector of changes would grow with the number of nodes.
 
 use std::collections::BTreeMap;
 

@@ -35,11 +35,15 @@ use crate::output::Format;
 /// mimalloc suits the allocation pattern: a request allocates dozens of small buffers on one thread
 /// and frees them within a millisecond. On Linux, it also replaces `malloc` for RocksDB. With
 /// glibc's `malloc`, fragmentation made the block cache use 1.5 times its configured size.
+///
+/// mimalloc's 4 MiB pages must stay disabled, as they are by default. They hold blocks of 84 to
+/// 512 KiB, and stay resident while one block is in use, so memory would keep growing.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Disables transparent huge pages for this process. Linux would otherwise merge pages that the
-/// allocator has released into huge pages, making them resident again. See decision 41.
+/// allocator has released into huge pages, making them resident again. The price is a few percent
+/// more CPU time per request.
 fn disable_huge_pages() {
     // Ignore errors. If a sandbox denies the call, the process merely uses more memory.
     #[cfg(target_os = "linux")]

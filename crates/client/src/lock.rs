@@ -1,8 +1,8 @@
 //! Locks with leases and fencing tokens, on a key of a linearizable bucket.
 //!
-//! The key's write owner decides who holds the lock (`docs/design/locks.md`). The client repeats
-//! its request until it is granted, and then renews its lease. It measures the lease from just
-//! before it sent the last confirmed request, so the lease always expires on the client first.
+//! The key's write owner decides who holds the lock (`docs/design/linearizable.md`). The client
+//! repeats its request until it is granted, and then renews its lease. It measures the lease from
+//! just before it sent the last confirmed request, so the lease always expires on the client first.
 
 use std::future::IntoFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,13 @@
-//! Idempotency keys for operations, and the clock for their timestamps (decision 68). A counter
-//! uses them to deduplicate retries.
+//! Idempotency keys for operations, and the clock for their timestamps. A counter uses them to
+//! deduplicate retries.
+//!
+//! Nodes reject a UUIDv7 that is over a minute old, because they could no longer detect a
+//! duplicate. The rejection states the id's age, so a client whose clock is behind learns the
+//! cluster's time, and resends the increment with a new id.
+//!
+//! An id is replaced only if each attempt with it was rejected or never sent, because another node
+//! may have applied a lost attempt. An id from the application is never replaced, and its age does
+//! not correct the clock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};

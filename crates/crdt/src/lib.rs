@@ -88,7 +88,8 @@
 //! *Expiry times.* Each sibling has its own. A counter, set or map has one for all its
 //! items: a sibling without a payload.
 //!
-//! The crate is pure: it uses no clock, randomness or I/O. Decision 23 explains the storage design.
+//! The crate is pure: it uses no clock, randomness or I/O. `docs/design/rationale.md` explains why
+//! values are stored as records of small items.
 
 mod base;
 pub mod datatypes;

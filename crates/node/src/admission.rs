@@ -9,6 +9,18 @@
 //!
 //! The limit is weighted: a request's weight is the average cost of its flow's recent requests.
 //! Heavy requests are also paced while other flows send light ones.
+//!
+//! CoDel on the driver's queue alone would see neither disks nor other nodes. The base latency is
+//! not learned from requests, because each node would learn the queues that the others cause.
+//!
+//! # Limits
+//!
+//! - The base latency lacks the disks of other nodes. If most requests wait for a much slower
+//!   replica, as with `w=all`, a node serves only 64 of them at a time.
+//! - Failures give no samples, because a partition must not throttle the requests that still work.
+//!   If all requests time out, only the fixed queue limits apply.
+//! - All clients of a standalone gateway share that gateway's queue at the nodes.
+//! - A replica does not know the credential of a request, so only the coordinator's time is shared.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

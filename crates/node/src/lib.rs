@@ -12,8 +12,9 @@
 //!
 //! A *layout* is one version of the ring. A *dot* is the unique id of a write: an actor and a
 //! counter. A vnode's *clock* is a vector clock with gaps: the set of all dots that it has stored.
-//! `docs/design/protocol.md` has the rules R1 to R20, and `docs/decisions` has the decisions.
-//! Linearizable buckets add Multi-Paxos, with the rules L1 to L14 in `docs/design/linearizable.md`.
+//! `docs/design/protocol.md` has the rules R1 to R20, and `docs/design/rationale.md` the reasons
+//! for the design. Linearizable buckets add Multi-Paxos, with the rules L1 to L14 in
+//! `docs/design/linearizable.md`.
 //!
 //! # Modules
 //!

@@ -2,7 +2,7 @@
 //!
 //! An action must be allowed by the node's state, by its role and, if the action concerns a vnode,
 //! by that vnode's state. `context::lifecycle` maintains the node's state and role, and
-//! `context::completeness` the vnode states. `docs/design/lifecycle.md` explains the rules.
+//! `context::completeness` the vnode states. `docs/design/membership.md` explains the rules.
 
 use quorate_protocol::{LifecycleState, Rejection};
 

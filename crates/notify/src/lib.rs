@@ -24,6 +24,13 @@
 //!
 //! *Invariant:* a failed request never changes a watcher's visible state. Only a get that finds no
 //! value removes a key.
+//!
+//! A watcher reads in a session, because one read may find a write that the next one misses.
+//! Periodic checks without a session make up for lost notifications. Changes and messages have
+//! separate backlogs, so that a flood of changes closes no subscriber that keeps up.
+//!
+//! A listener gets the names of all changed keys of a watched bucket, and all messages while it has
+//! any subscriber. So the traffic is the rate of writes or messages times the number of listeners.
 
 mod backlogs;
 mod cluster;

@@ -1,4 +1,4 @@
-//! The lifecycle states of a node. `docs/design/lifecycle.md` has the transitions and permissions.
+//! The lifecycle states of a node. `docs/design/membership.md` has the transitions and permissions.
 
 use serde::{Deserialize, Serialize};
 

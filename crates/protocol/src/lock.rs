@@ -1,5 +1,5 @@
 //! Locks with leases, fencing tokens and a FIFO queue, on a key of a linearizable bucket. The key's
-//! owner executes all operations. `docs/design/locks.md` has the rules.
+//! owner executes all operations. `docs/design/linearizable.md` has the rules.
 
 use std::ops::RangeInclusive;
 

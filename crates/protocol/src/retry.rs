@@ -1,4 +1,4 @@
-//! The retry policy for writes with an unknown outcome (decision 49).
+//! The retry policy for writes with an unknown outcome.
 //!
 //! A node may execute a request at any time after it was sent, even after later writes by the same
 //! client. A successful retry would hide this delayed duplicate from the client, so a write is sent
@@ -6,6 +6,9 @@
 //!
 //! The Redis frontend, the Rust client and the simulator use this policy. A write that was
 //! rejected, or never sent, has no duplicate, and may always go to another node.
+//!
+//! An operation id protects only increments, because counters subtract a duplicate when replicas
+//! merge. Additions, assignments and expiry times have no such correction.
 
 use bytes::Bytes;
 

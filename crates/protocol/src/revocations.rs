@@ -1,4 +1,11 @@
-//! The revocation list of a cluster, a state-based CRDT that only grows (decision 60).
+//! The revocation list of a cluster, a state-based CRDT that only grows.
+//!
+//! It revokes certificates by a *generation* number, which renewals keep. Serial numbers change
+//! with each renewal, random ids would need a registry, and timestamps would depend on clocks. The
+//! list is separate from the access table, which needs a quorum and can be overwritten or restored.
+//!
+//! The list is not signed, and is not part of a new node's files or of backups. So a new client, or
+//! a node with an empty disk, trusts a removed node until it reaches a member.
 
 use std::collections::BTreeMap;
 use std::fmt;

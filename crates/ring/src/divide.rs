@@ -10,6 +10,15 @@
 //! 3. Nodes swap replicas to balance the prefixes of the lists, if that moves no additional data.
 //!
 //! Alignment only decides which replicas move, and never how many.
+//!
+//! Runs of consecutive partitions would put the partitions that a backup reads together on the same
+//! nodes. Partition number modulo node count would give some nodes 1.7 times their share of first
+//! positions. An existing cluster is not realigned, because that would move nearly all its data.
+//!
+//! Alignment has a price. First positions drift over many changes, and the tolerances of the list
+//! positions add up, so a node can store more than 1.1 times the mean. A recovering node copies
+//! from few peers, and a failed node's partners serve its reads. The test `alignment_figures`
+//! prints the figures.
 
 use crate::assign::tie_breaker;
 use crate::balance::{Member, ReplicaQuotas, ZoneBounds};

@@ -1,4 +1,4 @@
-//! Tracks the table and blob files in which RocksDB has found a corrupt block (decision 64).
+//! Tracks the table and blob files in which RocksDB has found a corrupt block.
 //!
 //! Rewriting a row hides its corrupt block from lookups, but the next compaction of that file still
 //! fails and stops all writes. So a file stays listed in `db/CORRUPT_FILES` for as long as it is
@@ -6,6 +6,11 @@
 //!
 //! A separate thread maintains the list. It keeps running after a failed write, and neither reads
 //! nor commits wait for it.
+//!
+//! The list is a file, because the database accepts no writes after a failed compaction. It is
+//! inside `db/`, so that a rebuild or a restore replaces it. RocksDB's errors name a corrupt table,
+//! but not a corrupt blob file. All current blob files are listed then, so the warning can outlast
+//! the damage.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

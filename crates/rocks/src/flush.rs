@@ -3,7 +3,7 @@
 //! No flush is requested once a write is known to have failed. RocksDB would start a new WAL file
 //! even then. If it had just failed to create another one, the next open would take the broken
 //! chain of files for a loss. This can still happen if another thread fails between the check and
-//! the flush. RocksDB also flushes by itself when it resumes after a full disk (decision 66).
+//! the flush. RocksDB also flushes by itself when it resumes after a full disk.
 
 use quorate_storage::Family;
 use rocksdb::{CompactOptions, DB, Error, FlushOptions};

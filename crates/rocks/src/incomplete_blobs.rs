@@ -1,4 +1,4 @@
-//! Deletes the blob files that a failed or interrupted flush or compaction has left (decision 66).
+//! Deletes the blob files that a failed or interrupted flush or compaction has left.
 //!
 //! RocksDB deletes all other unreferenced files, but assumes that a blob file without a footer is
 //! still being written. It adds a file to the MANIFEST only after syncing its footer. So no state

@@ -1,8 +1,55 @@
-//! Changes RocksDB options while the database is open, without risking its files (decision 66).
+//! Changes RocksDB options while the database is open, without risking its files.
 //!
 //! After a failed MANIFEST write, RocksDB protects the new files from deletion, because the record
 //! that names them may have reached the disk. A bug lifts this protection whenever an option is
 //! set. So no other module may call `set_options_cf`.
+//!
+//! File deletions are disabled during the call, and the check for failed writes is repeated
+//! afterwards, because the call waits for MANIFEST writes in flight, which can fail. If one has,
+//! obsolete files stay until the database is reopened. The second check misses a failure from which
+//! RocksDB has already resumed, but RocksDB sleeps for a second before it resumes.
+//!
+//! Never setting options is no alternative, because the bindings have no other way to start the
+//! garbage collection of blob files. A patch would need a fork of `librocksdb-sys`.
+//!
+//! # The RocksDB bug
+//!
+//! The bug exists in RocksDB 11.8.1, and has not been reported yet. `DB::SetOptions` clears the
+//! file quarantine after a failed MANIFEST write. RocksDB then deletes files that the MANIFEST
+//! references, and the database no longer opens.
+//!
+//! **Cause.** After a failed write, `VersionSet::ProcessManifestWrites` (`db/version_set.cc`, line
+//! 6104) stores the error in `io_status_`, and quarantines the edit's new files. The next
+//! successful write, which goes to a new MANIFEST, resets both:
+//!
+//! ```text
+//! } else if (!io_status_.ok()) {
+//!   io_status_ = io_s;
+//!   if (error_handler_) {
+//!     error_handler_->ClearFilesToQuarantine();
+//!   }
+//! }
+//! ```
+//!
+//! `DBImpl::SetOptions` passes a dummy edit (`MarkNoManifestWriteDummy`) through the same function,
+//! even if the database has stopped. That edit sets `skip_manifest_write`, so `io_s` stays OK and
+//! this branch runs, although `CURRENT` still names the old MANIFEST. The quarantined files are in
+//! no `Version`, so the next full scan in `FindObsoleteFiles` deletes them. Such a scan follows
+//! every failed background job, and runs at close.
+//!
+//! **Steps to reproduce.**
+//!
+//! 1. Put a key, and flush. Fail the sync of the MANIFEST record that adds the new table, with
+//!    `EIO`.
+//! 2. Call `SetOptions` with any mutable option. It returns OK.
+//! 3. Close the database, and open it again.
+//!
+//! The open fails with `Corruption`, and "No such file or directory" for the new table. Without
+//! step 2, it succeeds. With several column families, a flush writes two records, and `ENOSPC`
+//! between them has the same effect.
+//!
+//! **Suggested fix.** Take that branch only if `!skip_manifest_write`. `SetOptions` then needs a
+//! change too, because it asserts that its own status is an error whenever `io_status()` is one.
 
 use rocksdb::{ColumnFamily, DB, Error, ErrorKind};
 

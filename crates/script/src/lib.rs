@@ -25,8 +25,26 @@
 //! ```
 //!
 //! `pool` is the parent's side, `child` is the child's side, and `wire` defines the frames between
-//! them. `system` contains the Linux-specific code. For the rationale, see
-//! `docs/decisions/0038-scripts-in-children.md`.
+//! them. `system` contains the Linux-specific code.
+//!
+//! # Child processes
+//!
+//! - A child is started from `/proc/self/exe`, because a package may replace the binary under a
+//!   running node. So both sides always have the same version, and their frames need none.
+//! - A child executes itself twice. The allocator reserves a gigabyte before `main` begins, and a
+//!   later limit would not apply within this space. So the first start only sets the limits.
+//! - Each child has its own thread in the parent, because Linux kills a child when the thread that
+//!   started it ends.
+//! - A forbidden system call fails instead of killing the child, because allocators try optional
+//!   calls.
+//! - A child keeps its Lua state and compiled scripts, because a new state costs more than a
+//!   typical script. Each script gets new globals, and a copy of each library that it uses. A child
+//!   serves one credential in one bucket, so a fault in this separation exposes no other client.
+//! - Half of the children are kept for short scripts. Slowness is measured in CPU time, so that a
+//!   busy machine does not stop short scripts.
+//!
+//! Each `redis.call` is a round trip through two pipes. If more pairs of a credential and a bucket
+//! run scripts than the pool has children, the children are replaced often.
 
 mod child;
 mod failure;

@@ -2,6 +2,21 @@
 //!
 //! Swarm testing reaches these states once in thousands of seeds, because they need a sequence of
 //! faults. A scenario changes only the inputs; the nodes and checks are the same as in other seeds.
+//!
+//! Beyond the usual checks, these profiles require:
+//!
+//! - `wrong-region`: exactly the nodes on a minority of the machines reject timestamped writes.
+//! - `wrong-clock`: retried increments, TTLs and `lww` puts behave as with 7 seconds of skew.
+//! - `unconfirmed-clock`: the machine with the wrong clock deletes no live value.
+//! - `bucket-cuts`: the node has the change after a few round trips, and a backup's bucket list
+//!   includes the change or warns.
+//! - `late-puts`: a listing shows no deleted key.
+//! - `closed-buckets`: the node neither serves clients in the closed bucket, nor resumes the
+//!   restore in the open one.
+//! - `missed-first-ttls`: additions through the node inherit the TTL right after its start.
+//! - `survivors`: exactly the later additions remain.
+//! - `weekend`: records stay bounded, retries count once, and removed totals do not return.
+//! - `successions`: sixty rolling restarts leave one total per replica, and no dot is used twice.
 
 use crate::clients::{OperationMix, SKEW_US};
 use crate::fault_model::{FaultKind, FaultModel};
@@ -33,22 +48,22 @@ pub enum TargetScenario {
     Zombies,
     /// The clocks of a whole region jump, and the region is cut off (rule R10).
     WrongRegion,
-    /// One machine's clock is between five seconds and 30 minutes off (decision 13).
+    /// One machine's clock is between five seconds and 30 minutes off.
     WrongClock,
     /// Like [`TargetScenario::WrongClock`], while too few machines are up to correct it.
     UnconfirmedClock,
-    /// Clients update a bucket on both sides of a partition between regions (decision 9).
+    /// Clients update a bucket on both sides of a partition between regions.
     BucketUpdates,
     /// A node is cut off from the coordinator of a bucket change, and lists the buckets for a
-    /// backup (decision 9).
+    /// backup.
     BucketCuts,
     /// The puts of deleted keys reach a replica between the rescans of a listing.
     LatePuts,
-    /// A node misses that a restore has closed or opened a bucket (decision 34).
+    /// A node misses that a restore has closed or opened a bucket.
     ClosedBuckets,
-    /// Operation ids expire while a replica that has counted them is cut off (decision 65).
+    /// Operation ids expire while a replica that has counted them is cut off.
     ExpiredIds,
-    /// The ids of duplicated increments fill a counter's budget (decision 65).
+    /// The ids of duplicated increments fill a counter's budget.
     Duplicates,
     /// A replica adds to a counter, set or map whose first TTL it has missed (rule R16).
     MissedFirstTtls,

@@ -1,5 +1,5 @@
-//! Decodes the items of a counter: its running totals and its chunks of operation ids (decision
-//! 65). This decoder is independent of the node's, so that the checkers do not share its bugs.
+//! Decodes the items of a counter: its running totals and its chunks of operation ids. This decoder
+//! is independent of the node's, so that the checkers do not share its bugs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

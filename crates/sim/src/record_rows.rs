@@ -1,6 +1,5 @@
 //! The rows of a stored record: one row for a small record, or a head row and a snapshot row for a
-//! large one (decision 63). This codec is independent of the node's, so that the checkers do not
-//! share its bugs.
+//! large one. This codec is independent of the node's, so that the checkers do not share its bugs.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_causal::{Digest, Reader, Record, put_varint};

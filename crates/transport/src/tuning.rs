@@ -1,4 +1,12 @@
 //! Transport settings, with the rationale for each default.
+//!
+//! The loss thresholds are fixed, because quinn neither detects spurious losses nor changes the
+//! thresholds of an open connection. Reordering beyond either threshold still counts as loss. For
+//! packets that are 3 ms late, that happens below a round-trip time of 12 ms, and above about 500
+//! Mbit/s per connection.
+//!
+//! Connections use CUBIC. BBR would tolerate loss, but quinn marks it as experimental, and it can
+//! starve loss-based flows in shallow queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +25,7 @@ const DATAGRAM_BUFFER: usize = 64 * KIB;
 
 /// A packet counts as lost once a packet this much newer is acknowledged. With the 3 of RFC 9002,
 /// slight reordering looks like congestion. A higher value would only delay retransmissions,
-/// because quinn's receiver discards a packet that is this far behind. See decision 67.
+/// because quinn's receiver discards a packet that is this far behind.
 const LOSS_PACKET_THRESHOLD: u32 = 129;
 
 /// An overtaken packet also counts as lost after this many round trips. This allows for the same

@@ -15,6 +15,22 @@
 //! *Invariant:* the private key of a renewed certificate never leaves its node.
 //!
 //! *Invariant:* if a new certificate is not usable, the old one stays in use.
+//!
+//! # Reasons
+//!
+//! - Nodes never ask for a renewal. The holder of the CA's key connects to them, at their addresses
+//!   in the live layouts. Otherwise, a thief of a node's key could have it renewed forever.
+//! - That holder connects with a short-lived client certificate. With a node's certificate, other
+//!   nodes would send it that node's messages.
+//! - The signer takes the generation from the old certificate, never from the signing request, so
+//!   that a revocation covers all renewals.
+//! - Files are polled, because a library cannot use signals, and mounted volumes do not always send
+//!   change notifications.
+//! - QUIC cannot authenticate an open connection again, so a CA rotation includes a rolling
+//!   restart. Nodes do not distribute `ca.pem`, because a thief of the old key could use that
+//!   channel too.
+//!
+//! There is no support for CRLs, OCSP or ACME.
 
 mod client;
 mod files;

@@ -17,7 +17,7 @@ from .cluster import require, retry
 from .keys import CounterKey
 from .oracle import ACKNOWLEDGED, REJECTED, UNKNOWN
 
-# See docs/decisions/0065-operation-id-chunks.md.
+# These two mirror the retention and the chunks of operation ids in crates/crdt/src/datatypes.
 ID_RETENTION_SECONDS = 120
 IDS_PER_CHUNK = 64
 # After a fault, coordinators begin new totals, and the ids of retries stay for a day.

@@ -19,7 +19,7 @@ impl World {
             if !self.replicas[at].intact() {
                 return false;
             }
-            // A replica replies only when the record is on its disk (decision 7).
+            // A replica replies only when the record is on its disk.
             if !rules.has(Defect::RepliesBeforeSync) {
                 self.sync(at);
             }

@@ -9,6 +9,7 @@
 //! - Each step of the node lasts two seconds. So the receivers store its report before the next.
 //! - Nodes on the node's own machine are left out, because they never count.
 //! - A layout retires only after the node has stored the next one (R12).
+//! - There are no regions and no dead nodes.
 
 use stateright::{Model, Property};
 

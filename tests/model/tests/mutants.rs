@@ -4,8 +4,8 @@
 //!
 //! Each test prints the number of states visited:
 //! `cargo test --profile checked -p quorate-model --test mutants -- --ignored --nocapture`.
-//! `docs/decisions/0011-model-of-deletes.md` describes the counter-examples, and
-//! `examples/explore.rs` prints them step by step.
+//! `examples/explore.rs` prints a counter-example step by step, given `without=DEFECT` and the
+//! bounds from this file.
 
 use std::time::Duration;
 

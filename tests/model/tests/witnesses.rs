@@ -23,7 +23,8 @@ fn a_rollback_is_detected_while_another_machine_is_down() {
     }
 }
 
-/// Decision 17 describes this limit.
+/// A known limit: a witness that was down ever since the copy can respond first. The loss is then
+/// found only when the other one responds, so operators report each restore with `RESTORED`.
 #[test]
 #[ignore = "exhaustive"]
 fn one_of_two_witnesses_can_have_missed_the_lost_commits() {

@@ -1,4 +1,9 @@
-"""Node selection: each client prefers the URLs in its own random order (decision 68)."""
+"""Node selection: each client prefers the URLs in its own random order.
+
+So the clients of a failed node move to different nodes. They must also move back, or a rolling
+restart would leave all of them on one node. A background probe of `/readyz` decides when, because
+a real request would be delayed, and a write to a node that still hangs has an unknown outcome.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Operation ids, and the clock for their timestamps (decision 68)."""
+"""Operation ids, and the clock for their timestamps.
+
+Nodes reject a UUIDv7 that is over a minute old. The rejection states the id's age, from which the
+client learns the cluster's time. The `Date` header alone is not enough, because a gateway or proxy
+sends its own clock, which may be behind.
+
+An id is replaced only if each attempt with it was rejected or never sent. The client abandons slow
+attempts, so it needs the time before it sends an id, and requests `/healthz` if it has none.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-//! In-memory secondary indexes over the items of a large collection (decision 63).
+//! In-memory secondary indexes over the items of a large collection.
 //!
 //! An index has no delta mutator of its own. It selects a *projection*: a small record with the
 //! items that an operation names, all metadata, and a representative of each *class* of other

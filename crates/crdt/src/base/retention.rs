@@ -3,6 +3,10 @@
 //! This metadata only resolves conflicts with delayed updates. Because each write reads and
 //! rewrites all of it, a write keeps only the newest entries that fit into a [`RetentionBudget`],
 //! and the entries that a replica [still needs](crate::base::sync).
+//!
+//! Tombstones, low-water marks, delete markers of keys and unexpired operation ids are never
+//! dropped to save space. Without them, deleted values would return, and increments would count
+//! twice.
 
 /// How long a deferred removal is kept if the removed item may still arrive from a non-replica,
 /// such as a fallback: at least one day, in milliseconds. An item that arrives later is

@@ -361,7 +361,7 @@ pub enum WriteError {
     },
     /// The operation id is older than the retry window, so a duplicate could go undetected.
     ///
-    /// Released clients parse the message up to "s old" to correct their clocks (decision 68).
+    /// Released clients parse the message up to "s old" to correct their clocks.
     #[error(
         "op_id expired: client timestamp is {age_s} s old (retry window {} s), so the client's \
          clock is behind or the retry is too late; an earlier attempt may still take effect",

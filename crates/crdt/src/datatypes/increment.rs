@@ -1,7 +1,11 @@
 //! The delta of counter increments: a new version of each total, and the ids that it includes.
 //!
-//! An increment rewrites only the newest [id chunk](super::chunk) of its total, the *open* one.
-//! A full chunk is *sealed*: it stays unchanged until its ids expire (decision 65).
+//! An increment rewrites only the newest [id chunk](super::chunk) of its total, the *open* one. A
+//! full chunk is *sealed*: it stays unchanged until its ids expire.
+//!
+//! With all ids in one item, each increment would resend two minutes of them. One id log per map
+//! would store each id only once, but a replica could then get an id without the totals that
+//! include it, and acknowledge a retry that it does not have.
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotRange, Record, Sibling};
@@ -55,8 +59,8 @@ impl Increment {
 }
 
 /// Computes the delta of increments. It includes all id chunks of each updated total, because a
-/// replica must never receive a total without its ids (decision 23). Unless `ids_fit` their budget,
-/// it evicts all ids that it may.
+/// replica must never receive a total without its ids. Unless `ids_fit` their budget, it evicts all
+/// ids that it may.
 pub(super) fn build_increment_delta(
     increments: &[Increment],
     operations: &OperationBatch,

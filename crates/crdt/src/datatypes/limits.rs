@@ -3,6 +3,10 @@
 //!
 //! The ids of duplicated operations do not expire. Like totals, they stay until their counter is
 //! removed, so they are charged to the totals' budget until then, and to no budget afterwards.
+//!
+//! The budgets let writes add at most 25 MiB to a record, so that four partitioned copies fit into
+//! one frame. Duplicates, which only merges reveal, can raise a record to 49 MiB, and removed ones
+//! add to that until they are dropped.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

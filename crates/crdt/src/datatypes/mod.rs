@@ -2,7 +2,8 @@
 //! buckets of the kinds `counter`, `set` and `map`. An addition wins over a concurrent removal.
 //!
 //! A record consists of small *items*, like the cells of a Cassandra collection. An item is a set
-//! element, a flag, a register in a map, or a counter shard. Decision 23 explains why.
+//! element, a flag, a register in a map, or a counter shard. An operation thus sends only the items
+//! that it changes, and replication treats the record like any other.
 
 mod apply;
 mod change;

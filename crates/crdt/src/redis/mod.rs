@@ -27,6 +27,12 @@
 //! An epoch is identified by its start time, and is later than all epochs that its writer knew.
 //! Each item records which epochs had been deleted when it was written (its *low-water mark*), so a
 //! record needs no delete marker once it has a new value.
+//!
+//! Regions start their own epochs after an expiry. A common one would have to be computed from the
+//! expiry time, on which regions that were cut off disagree.
+//!
+//! List positions are whole numbers. Positions between two elements would allow `LINSERT` and
+//! `LSET`, but they grow with use, or need the removed elements.
 
 mod cell;
 mod epoch;

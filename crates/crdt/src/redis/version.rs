@@ -6,6 +6,10 @@
 //!
 //! A changed expiry time keeps its dot, so a version also contains the expiry times. Each is a
 //! max-register, which grows even if a client restores the old time.
+//!
+//! A purge comes five minutes after a removal at the earliest, so a replica rejects a `WATCH` that
+//! is older than four minutes. A table of watchers at the replica would be lost with each change of
+//! ownership.
 
 use bytes::{Buf as _, Bytes};
 use quorate_causal::{DotSet, Record};

@@ -1,5 +1,5 @@
 //! Behaviour of the `crdts` crate that Quorate cannot use, and what this crate does instead. If a
-//! later version of `crdts` fixes one of these cases, its test fails, and decision 23 can be
+//! later version of `crdts` fixes one of these cases, its test fails, and using its type can be
 //! reconsidered. Where `crdts` is correct, `reference.rs` compares this crate with it.
 
 use std::collections::BTreeSet;

@@ -3,6 +3,10 @@
 //! Each limit has an additional reserve of 25 %, which is shared out by dynamic thresholds
 //! (Choudhury and Hahne, 1998): a credential may hold four times the amount that remains free. A
 //! single credential thus gets the whole limit, the next one four fifths of the reserve, and so on.
+//!
+//! A fixed share would take capacity from a cluster with one application, and evicting a client
+//! would leave the outcome of its writes unknown. Several credentials that collude can exhaust the
+//! reserve.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -19,6 +19,10 @@
 //!
 //! *Invariant (R6, R11):* a stream contains only the current generations of the buckets in the
 //! vnode's keyspace, because the partition also holds buckets that must not leave their regions.
+//!
+//! An index from dots to keys would spare an incremental stream its scan, but add a row to every
+//! write. A stream fills the dot clock out of order, so after an interruption the clock may be too
+//! large to send. An exchange then transfers the rest.
 
 use std::collections::VecDeque;
 

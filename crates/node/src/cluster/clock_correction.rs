@@ -15,6 +15,14 @@
 //!
 //! While expected replies can change the result, the vote is *pending*, and new requests wait. If
 //! no reply confirms the samples, the node uses its own clock.
+//!
+//! Always using the median would make all stored times depend on network delays. Rejecting
+//! timestamped writes from five seconds of skew would stop them everywhere in a tie.
+//!
+//! Two wrong clocks among five machines are both corrected. Among four, they cause a tie. Among
+//! three, if they err in the same direction, the third machine follows the nearer one. A suspension
+//! that stops both the wall clock and the monotonic clock is invisible until most machines have
+//! replied again.
 
 use std::collections::BTreeSet;
 

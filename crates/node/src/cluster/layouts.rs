@@ -11,8 +11,15 @@
 //! - It knows that the old layout is *retired*, because all nodes of both layouts know that the
 //!   change is complete, and have handed over the vnodes that they lose.
 //!
-//! Decision 20 says which layout each request uses at each stage, and why. No stage waits for a
-//! dead node.
+//! The stage decides which quorums the node needs as a coordinator, and what it rejects as a
+//! replica. No stage waits for a dead node.
+//!
+//! | stage | writes | reads | rejects requests that name only the old layout |
+//! |---|---|---|---|
+//! | old | old layout | old layout | no |
+//! | fenced | both layouts | old layout | writes |
+//! | complete | both layouts | new layout | writes and reads |
+//! | retired | new layout | new layout | writes and reads |
 //!
 //! A new layout may be chosen before a change has finished. Nodes then stop bootstrapping for the
 //! superseded layout, and all older layouts retire together. Until then, a write needs a quorum in

@@ -1,10 +1,20 @@
 //! The monitoring topology: the few peers that continuously receive a node's commit reports and
 //! keep-alives. All other peers are *idle*. Every node computes the same topology from the layouts,
-//! as in Rapid (Suresh et al., 2018). Decision 55 gives the reasons.
+//! as in Rapid (Suresh et al., 2018). If every node monitored all others, the cost of an idle node
+//! would grow with its cluster.
 //!
 //! The machines of each region form a ring. A node has one *witness* on each of four nearby
 //! machines, and on three machines of each other region. It *monitors* its witnesses in all live
 //! layouts, and the nodes of its region whose witness it is.
+//!
+//! # Limits
+//!
+//! - The first request to a dead idle peer waits for the connection's timeout, unless a probe has
+//!   found the peer before. A forwarded write then has an unknown outcome.
+//! - A node that starts serves no quorum reads while most of its witnesses are down.
+//! - The nodes of a small machine or region are witnesses of many nodes of a large one.
+//! - A NAT or firewall may forget an idle connection, so it must let each node reach the others'
+//!   ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
 //! The lifecycle state machine of a node. `permissions` defines what each state allows, and
-//! `docs/design/lifecycle.md` has a diagram of the transitions.
+//! `docs/design/membership.md` has a diagram of the transitions.
 //!
 //! An empty directory is no evidence of a new cluster: its node may have lost its disk, and the
 //! layout in its files may be long retired. So a node that starts empty or has lost state sends a

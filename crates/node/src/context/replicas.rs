@@ -2,8 +2,8 @@
 //! meant for this node depends on the vnode, the bucket generation, and the layouts that both nodes
 //! know.
 //!
-//! `node::messages` checks every request from another node with these functions. Decision 20
-//! explains the layout rules.
+//! `node::messages` checks every request from another node with these functions. `cluster::layouts`
+//! lists what a replica rejects in each stage of a layout change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -356,7 +356,7 @@ impl NodeContext {
         self.send(from, Message::Reply(id, rejected));
     }
 
-    /// Whether this node may serve a request with the layout version in `header`. See decision 20.
+    /// Whether this node may serve a request with the layout version in `header`. See rule R4.
     pub(crate) fn accepts_layout_version(&self, header: &Header, request: &ReplicaRequest) -> bool {
         let requested_version = header.layout_version;
         let local_version = self.layouts.version();

@@ -8,6 +8,10 @@
 //!
 //! *Invariant:* no TTL extension that a majority of a region has acknowledged is lost. An extension
 //! that only unreachable replicas know is restored together with their data.
+//!
+//! Removing the items with tombstones instead would lose an extension that only a minority has
+//! acknowledged. If `EXPIRE` sent the whole value, each request of a session would copy that
+//! session to all regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

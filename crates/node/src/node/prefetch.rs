@@ -1,10 +1,21 @@
 //! Asynchronous prefetch: suspends work until its rows are cached, so that the event loop does not
-//! block on the disk. Decision 42 gives the reasons.
+//! block on the disk. A cloud disk needs about a millisecond per read, but serves thousands at a
+//! time.
 //!
 //! - Replica requests are parked here, and client writes in `coordinator::prefetch`.
 //!   `context::parked` holds both, in arrival order.
 //! - Background work and listings run in steps, and check their
 //!   [`Prefetch`](crate::replica::disk::prefetch::Prefetch) before each step.
+//!
+//! A parked request passes all checks again when it continues, like a delayed message.
+//!
+//! These reads still block the event loop:
+//!
+//! - The first reads after a fast disk has become slow, and the reads of a node's start.
+//! - Single rows about the node itself, and the dot clock of a vnode at its first use.
+//! - Hints for a node that became a primary while the request was parked.
+//! - Rows that were evicted between prefetch and use, the rest of a batch that fills more than half
+//!   of the block cache, and concurrent large values that exceed one of its shards.
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@
 //! because each write that the session has seen is on at least one of them.
 //!
 //! A session neither tracks nor hides the items that store operation ids. Clients do not see them,
-//! and a replica that has a counter total also has its ids (decision 23).
+//! and a replica that has a counter total also has its ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A complete vnode that has missed many writes catches up by an incremental stream (decision 77).
+//! A complete vnode that has missed many writes catches up by an incremental stream.
 
 use quorate_causal::{Actor, Dot};
 use quorate_node::Limits;

@@ -299,7 +299,7 @@ fn a_corrupt_row_does_not_stop_the_cleanup_of_a_vnode() {
 
 /// A leaving node may delete accepted data when the old layout is retired, before it learns that a
 /// later layout contains it again. So it must reject writes that name a layout which it does not
-/// know. Found by the model of decision 20.
+/// know. Found by the model of layout changes (`LeaversTakeAll`).
 #[test]
 fn a_leaving_node_rejects_writes_of_an_unknown_layout() {
     let mut c = Cluster::at_rest_with_spares(5, 1, no_maintenance());

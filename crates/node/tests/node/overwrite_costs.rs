@@ -68,8 +68,8 @@ fn records_do_not_grow_while_a_replica_is_down() {
     }
 }
 
-/// Decision 3 has this counterexample. The range of a dot must not cover the lost sibling, whether
-/// or not the key is still cached.
+/// `DotCache` explains why a range must not come from the stored record. The range of a dot must
+/// not cover the lost sibling, whether or not the key is still cached.
 #[test]
 fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
     for entries in [1, 100] {

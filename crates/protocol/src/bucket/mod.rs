@@ -8,7 +8,11 @@
 //! Updates merge per property, also across a clear (see [`PropertyUpdates`]).
 //!
 //! An explicit creation chooses a greater generation or version than an automatic one, so it wins
-//! the merge (decision 9).
+//! the merge.
+//!
+//! If entries merged as a whole, an update that reached only a minority could undo an acknowledged
+//! update of another property. Ordering explicit entries first could make the current generation
+//! lower than a superseded one, but sessions and purges rely on increasing generations.
 
 mod consistency;
 mod parse;

@@ -2,7 +2,7 @@
 //! table id in Cassandra. It is superseded if an explicit creation, rather than a drop, ended it.
 //!
 //! A write that races with the creation can be acknowledged in such a generation, so nodes keep its
-//! records, and operators can export them under a reserved name (decision 9).
+//! records, and operators can export them under a reserved name.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,12 @@
 //! Each method reads only the MessagePack type that the caller requests. The deserializer of
 //! `rmp-serde` dispatches on the type in the input instead, so the compiler generates code for
 //! every MessagePack type once per Rust type.
+//!
+//! That would be three quarters of this crate, which every user of the client compiles. It would
+//! also accept encodings that no node writes, such as a byte string in place of a list.
+//!
+//! The price is that messages cannot contain unit structs, or types that need a self-describing
+//! format, such as untagged enums and flattened fields.
 
 use rmp::{Marker, decode};
 use serde::Deserialize;

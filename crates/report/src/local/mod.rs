@@ -2,6 +2,9 @@
 //!
 //! The node runs the checks of `quorate status` on a cluster status that contains only its own
 //! report. A new warning is therefore exported unless [`is_local`] excludes it.
+//!
+//! The checks run once a second, and a scrape only reads their gauges. Collecting the cluster
+//! status in each scrape would cost a request to every node, and fail when it is needed most.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Alterations of keyspaces. `docs/design/replication.md` has the rules A1 to A11.
+//! Alterations of keyspaces. `docs/design/membership.md` has the rules A1 to A12.
 
 use crate::alignment::{drain, join, machines};
 use crate::clusters::{clusters, first, node, nodes};

@@ -1,9 +1,26 @@
-//! Detects missing, truncated and corrupt files (decision 64).
+//! Detects missing, truncated and corrupt files.
 //!
 //! RocksDB's recovery deletes the evidence of damage. So [`verify`] first opens the database
 //! read-only, in the strictest mode that succeeds. [`LiveFiles`] watches the open database.
 //!
 //! *Invariant:* a database opens only if all its non-empty column families are at the same commit.
+//!
+//! RocksDB's own checks are not enough:
+//!
+//! - Its `PointInTime` recovery treats any damage to the WAL as a torn tail, and reports success.
+//! - Its log reader silently skips a block after a header of zeros, and loops forever on some
+//!   flipped bits in a fragment type. So the node walks the headers first.
+//! - It accepts a truncated MANIFEST as an older state. So `db/LAST_RUN` records the MANIFEST's
+//!   length at each start and clean stop.
+//! - It opens tables and blob files lazily. So the node compares their sizes with the MANIFEST.
+//!
+//! *Assumption:* after a power loss, the MANIFEST may be short or end in zeros, but has no record
+//! of full length with wrong contents. This needs a file system that stores appended data before
+//! the file's new length, as ext4 does by default.
+//!
+//! Atomic flushes would let more damaged nodes recover in place, but every flush of the records
+//! would also flush all small families. Recording the WAL's synced length would detect a short
+//! newest file, but needs a second sync per commit, and peers detect this case (rule R2).
 
 mod framing;
 mod last_run;

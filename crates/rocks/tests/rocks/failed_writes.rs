@@ -1,4 +1,4 @@
-//! A failed file operation never damages the data directory (decision 66).
+//! A failed file operation never damages the data directory.
 //!
 //! Each trial runs a workload in a child process, in which `failing_disk.c` fails one operation, or
 //! all from that one on. The directory must then open without a loss, and have every acknowledged

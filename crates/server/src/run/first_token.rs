@@ -1,4 +1,7 @@
 //! Adds a new cluster's [first token](FirstToken) to its stored credentials.
+//!
+//! The configuration has the token's hash. Deriving the token from the cluster secret would need no
+//! setting, but every removed node would know it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,5 +1,5 @@
-//! Checks that no replica stores a counter total without its unexpired operation ids (decision 23).
-//! The oracle notices a missing id only if a client retries that operation at that replica.
+//! Checks that no replica stores a counter total without its unexpired operation ids. The oracle
+//! notices a missing id only if a client retries that operation at that replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 

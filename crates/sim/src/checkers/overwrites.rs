@@ -1,5 +1,5 @@
 //! Checks the invariants of plain overwrites: self-contained records, and the record headers that
-//! are stored in Merkle leaves (decision 51).
+//! are stored in Merkle leaves.
 
 use quorate_causal::{Dot, DotSet, Record, Sibling};
 use quorate_crdt::{record_header, sole_value, without_data};

@@ -1,4 +1,4 @@
-//! Checks the rows of large records, and the record cache (decision 63):
+//! Checks the rows of large records, and the record cache:
 //!
 //! - Every head row has a snapshot, and stores the digest and entry count of the merged record.
 //! - A cache entry for the currently stored head row equals the merged record.

@@ -1,5 +1,5 @@
-//! Checks the replies to requests for incremental streams (decision 77). An exchange follows each
-//! stream and repairs whatever it has missed, so the final values would not show these defects.
+//! Checks the replies to requests for incremental streams. An exchange follows each stream and
+//! repairs whatever it has missed, so the final values would not show these defects.
 
 use std::collections::BTreeMap;
 

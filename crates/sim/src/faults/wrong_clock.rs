@@ -1,5 +1,5 @@
-//! One machine's clock is between five seconds and 30 minutes off (decision 13). All faults here
-//! strike whole machines.
+//! One machine's clock is between five seconds and 30 minutes off. All faults here strike whole
+//! machines.
 
 use rand::RngExt;
 

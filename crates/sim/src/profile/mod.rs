@@ -1,4 +1,12 @@
 //! Profiles: which faults may happen in a simulation run, and how much work clients do.
+//!
+//! Most profiles keep exclusions beyond those of the fault model, so that their pinned seeds stay
+//! valid. Only `lifecycle` has clusters of fewer than three nodes, and creates linearizable buckets
+//! during faults. Only it combines dead nodes with lost disks, drops with rollbacks, and
+//! linearizable buckets with other buckets.
+//!
+//! The capacity model of `overload` and `overload-faults` runs only with registers and a fixed
+//! layout. The other profiles signal overload to some nodes, but shed no requests.
 
 mod mutant;
 
@@ -136,7 +144,8 @@ impl Profile {
         ..Profile::SHORT
     };
     /// Point operations on sets, maps and Redis collections with tens of items, under all faults.
-    /// The faults are frequent, and the runs are short.
+    /// The faults are frequent, and the runs are short. A strict read must reflect each
+    /// acknowledged addition and removal, unless a disk has lost data.
     pub const COLLECTIONS: Profile = Profile {
         name: "collections",
         collections: true,
@@ -171,7 +180,8 @@ impl Profile {
         ..Profile::SHORT
     };
     /// All faults in two or three regions. Operators raise and lower `n`, add and remove regions,
-    /// and move home regions, while nodes join and leave. Clients create buckets meanwhile.
+    /// and move home regions, while nodes join and leave. Clients create buckets meanwhile, which
+    /// must get the replication that they ask for. At rest, only replicas may have records.
     pub const ALTERATIONS: Profile = Profile {
         name: "alterations",
         regions: 2,
@@ -285,15 +295,16 @@ impl Profile {
         ..Profile::CALM
     };
     /// CPUs, disks and links are limited. A client sends five times the capacity of the cluster,
-    /// and later one node stalls.
+    /// and later one node stalls. 60 % of the capacity must be served within 200 ms, deferred work
+    /// must get about 1 % of the time, and the cluster must recover by itself.
     pub const OVERLOAD: Profile = Profile {
         name: "overload",
         overload: true,
         nodes: (3, 3),
         ..Profile::CALM
     };
-    /// Like [`Profile::OVERLOAD`], with all faults. The cluster must recover once the overload and
-    /// the faults end.
+    /// Like [`Profile::OVERLOAD`], with all faults. The cluster must give full service nine seconds
+    /// after the overload and the faults have ended.
     pub const OVERLOAD_FAULTS: Profile = Profile {
         name: "overload-faults",
         faults: true,
@@ -334,7 +345,9 @@ impl Profile {
         ..Profile::LINEARIZABLE.without_alterations()
     };
     /// Linearizable buckets, while one node has hanging syncs, a full disk, a slow or cut link, or
-    /// a temporarily fast clock, or is a latency outlier.
+    /// a temporarily fast clock, or is a latency outlier. After ten seconds, conditional puts must
+    /// succeed without waiting for a slow node. No value may expire early, and a dead holder's
+    /// lease must end.
     pub const LINEARIZABLE_DEGRADED: Profile = Profile {
         name: "linearizable-degraded",
         faults: false,

@@ -31,22 +31,21 @@ pub enum Mutant {
     /// rule R11).
     ServeTheDropped,
     /// The first write to a Redis database creates it explicitly, so it can override the bucket
-    /// that an operator has created (against decision 9).
+    /// that an operator has created.
     OverrideExplicitBucket,
-    /// Every bucket update skips unreachable regions (against decision 9).
+    /// Every bucket update skips unreachable regions.
     SkipUnreachableRegions,
-    /// Nodes do not forward bucket changes (against decision 9).
+    /// Nodes do not forward bucket changes.
     ForwardNoEntries,
-    /// Nodes forward a bucket drop before its coordinator has announced it (against decision 9).
+    /// Nodes forward a bucket drop before its coordinator has announced it.
     ForwardProposedDrops,
-    /// A backup lists only the buckets that its own node knows (against decision 34).
+    /// A backup lists only the buckets that its own node knows.
     ListOwnBuckets,
-    /// The bucket listing of a backup never warns of missing nodes (against decision 34).
+    /// The bucket listing of a backup never warns of missing nodes.
     HideMissingTables,
-    /// A node that learns of a restore from other nodes does not learn that its bucket is closed
-    /// (against decision 34).
+    /// A node that learns of a restore from other nodes does not learn that its bucket is closed.
     LearnBucketAsOpen,
-    /// A node that has missed a bucket's opening lets the restore resume (against decision 34).
+    /// A node that has missed a bucket's opening lets the restore resume.
     ResumeWithoutQuorum,
     /// Conditional writes take effect even if their conditions do not hold.
     IgnoreConditions,
@@ -187,12 +186,12 @@ pub enum Mutant {
     /// A replica treats a large record's missing snapshot row as empty (against rule R18).
     IgnoreMissingSnapshot,
     /// A replica merges a counter delta that omits earlier chunks of operation ids, although it
-    /// lacks those chunks (against decision 65).
+    /// lacks those chunks.
     IgnoreDependencies,
-    /// A hint for a counter omits the sealed chunks of operation ids (against decision 65).
+    /// A hint for a counter omits the sealed chunks of operation ids.
     TrimHints,
     /// A replica that reports missing dependencies for a counter is not sent the sealed chunks of
-    /// operation ids (against decision 65).
+    /// operation ids.
     CatchUpWithoutChunks,
     /// The operation id of a retried increment is pruned as early as if it had not been retried.
     PruneRetriedIds,
@@ -212,11 +211,10 @@ pub enum Mutant {
     GrantEverySeal,
     /// A grantor confirms no seal, so every restart adds totals (against rule R1).
     GrantNoSeal,
-    /// The status omits the counters whose budget is filled by the ids of duplicates (against
-    /// decision 65).
+    /// The status omits the counters whose budget is filled by the ids of duplicates.
     HideDuplicates,
     /// The ids of duplicates still count toward the budget after a delete, as if the delete had
-    /// observed nothing (against decision 65).
+    /// observed nothing.
     ChargeRemovedDuplicates,
     /// A replica that may be behind does not find a missed first TTL (against rule R16).
     MissFirstTtl,
@@ -281,19 +279,17 @@ pub enum Mutant {
     /// write owner (against rule L13).
     HideOwnerSkew,
     /// Like [`Mutant::HideOwnerSkew`], so that a node uses its skewed clock for operation ids,
-    /// expiry and timestamps (against decision 13).
+    /// expiry and timestamps.
     UseOwnClock,
     /// After a suspension, a node keeps the time that its old clock samples imply, until new ones
-    /// contradict it (against decision 13).
+    /// contradict it.
     TrustStaleSamples,
-    /// After a step, a node serves requests with its own clock until the next round of samples
-    /// (against decision 13).
+    /// After a step, a node serves requests with its own clock until the next round of samples.
     SkipClockWait,
-    /// The layout does not say which nodes share a machine, so they vouch for each other's clocks
-    /// (against decision 13).
+    /// The layout does not say which nodes share a machine, so they vouch for each other's clocks.
     CountSiblingClocks,
     /// While a machine is down, replies confirm any clock, so a node deletes values by a time that
-    /// no other machine has reached (against decision 13).
+    /// no other machine has reached.
     DeleteByOwnClock,
     /// A proposer serves forwarded requests during its backoff, so duelling proposers livelock.
     IgnoreDuelBackoff,

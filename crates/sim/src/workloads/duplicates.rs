@@ -1,6 +1,6 @@
 //! A client that sends each increment to two nodes at once, until the ids of these duplicates fill
-//! the key's budget (decision 65). The status must then report the key, and a delete must free the
-//! budget at once.
+//! the key's budget. The status must then report the key, and a delete must free the budget at
+//! once.
 
 use quorate_crdt::{Field, Operation, Value};
 use quorate_protocol::{

@@ -1,5 +1,5 @@
-//! The mutants of large records (decision 63). They edit a node's rows around each input, so that
-//! its disk and its record cache end up as they would with the defect.
+//! The mutants of large records. They edit a node's rows around each input, so that its disk and
+//! its record cache end up as they would with the defect.
 
 use bytes::Bytes;
 use quorate_causal::Record;

@@ -1,5 +1,8 @@
 //! When a node that starts empty may vote for a vnode that it is bootstrapping (L12). The node
 //! cannot determine whether it is new or wiped, so its peers record its data directories.
+//!
+//! It may vote if a majority of the old layout has never seen another data directory of this node,
+//! or if all other nodes responded to it before the change began.
 
 use super::{Bounds, Defect, Nodes, Stage, is_subset};
 

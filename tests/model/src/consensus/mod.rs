@@ -7,7 +7,24 @@
 //! - `world`: the replicas, the faults and the layout change.
 //!
 //! `docs/design/linearizable.md` has the rules L1 to L14. Each [`Defect`] removes a part of one.
-//! `docs/design/models.md` lists the simplifications.
+//!
+//! Both proposers may propose at any time, so the results do not depend on write ownership. The
+//! model does not check liveness, and makes these assumptions:
+//!
+//! - A run has at most one layout change, and one lost disk. Five replicas occur only after a
+//!   scripted beginning.
+//! - A node that loses its disk notices this at once. Only a joiner also forgets its layouts, and
+//!   its peers never lose their records of its data directories.
+//! - An exchange copies the row and the record in one step.
+//! - A vote counts as soon as it is cast. Only a late request has a lost reply.
+//! - An acceptor votes and syncs in one step. Only the sync of an owner's own vote can be delayed.
+//! - Each proposer has a fixed wall clock, and an expiry is a write. There are no deletes,
+//!   conditions, full disks or back-off.
+//!
+//! A replica that has lost its disk finds its earlier votes at the owner, but its recovery skips an
+//! owner that is declared dead, or whose layout has retired. So an exchange counts only if its
+//! source has the replica's layout version, a node that knows that it is declared dead does not
+//! propose, and a recovery begins again when a layout begins or retires.
 
 mod acceptor;
 mod history;
@@ -140,7 +157,7 @@ pub struct Bounds {
     pub without: Option<Defect>,
 }
 
-/// A node's view of the layout change (decision 20).
+/// A node's view of the layout change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Stage {
     #[default]

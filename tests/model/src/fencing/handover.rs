@@ -4,6 +4,10 @@
 //! - There is no deadlock: if no step is possible, all writes have ended.
 //! - There is no livelock: each replica sends a bounded number of requests.
 //! - All tokens of a write stay valid while it is in flight.
+//!
+//! A holder may ask again while its permission is being recalled. If its claim is better than that
+//! of the recall, the grantor cancels the recall, repeats the grant, and starts a recall with a new
+//! id. Continuing the recall for the holder's own claim would end in a deadlock or a livelock.
 
 use stateright::{Model, Property};
 

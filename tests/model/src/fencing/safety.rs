@@ -16,6 +16,11 @@
 //!   storing the write, if the owner knows the new layout. This counts only in the old layout.
 //! - The write starts again if its pre-read ends under other live layouts than it began with.
 //! - An owner that knows that it is declared dead acknowledges nothing.
+//!
+//! Reads use only one layout, so without the first rule, an owner that has read the old layout
+//! could miss the write. The confirmation keeps a planned change from failing such a write. It
+//! checks the token, because an owner that wrote before the change has revoked permissions only in
+//! the old layout.
 
 use stateright::{Model, Property};
 
@@ -99,7 +104,7 @@ pub struct Bounds {
     pub without: Option<Defect>,
 }
 
-/// What a node knows about the layout change (decision 20).
+/// What a node knows about the layout change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Stage {
     #[default]

@@ -13,7 +13,17 @@
 //! 4. A forced proposer needs a majority of unmarked responses, or responses from all remaining
 //!    acceptors.
 //!
-//! `docs/design/models.md` lists the simplifications.
+//! Waiting for running proposals is no substitute for rule 3. The `Accept` of an ended proposal can
+//! still arrive, and may rest on a promise that its acceptor has forgotten.
+//!
+//! Assumptions:
+//!
+//! - A node stores and syncs a vote in one step, and merges a recovery response as soon as it is
+//!   sent.
+//! - Ballots are unique, also across wipes. The nodes ensure this with a random attempt number.
+//! - A recovery asks every possible proposer. So a node that is declared dead must not propose.
+//! - The requests of a failed node no longer arrive once a forced change has begun. Otherwise, two
+//!   concurrent forced changes can disagree after a wipe (`LateAcceptFromDead`).
 
 use stateright::{Model, Property};
 

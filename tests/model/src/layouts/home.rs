@@ -10,6 +10,7 @@
 //! - The first replica of each region may become the owner whenever it responds to reads. This
 //!   covers a forwarded write that reaches the old owner after the old layout has retired.
 //! - A bootstrap copies only what its sources had when they were fenced, which is the worst case.
+//! - There are no crashes, fallbacks, dead nodes or third layout.
 
 use stateright::{Model, Property};
 
@@ -86,7 +87,7 @@ pub struct Bounds {
     pub without: Option<Defect>,
 }
 
-/// A node's view of the layout change (decision 20).
+/// A node's view of the layout change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Stage {
     #[default]

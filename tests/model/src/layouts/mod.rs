@@ -8,7 +8,7 @@
 //! - [`home`]: the move of a home region, while its write owners use local quorums (A9).
 //!
 //! Except in [`amnesia`], nodes never forget what they have learned. So a crash is only a pause.
-//! `docs/decisions/0020-changing-the-layout.md` lists the assumptions.
+//! Records and clocks are left to the model of deletes. Each module lists its further assumptions.
 
 pub mod agreement;
 pub mod amnesia;

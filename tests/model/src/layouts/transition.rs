@@ -10,6 +10,8 @@
 //! learn of the layout. In other runs, so many nodes really fail that no majority is left, and the
 //! next layout is forced. Then neither the data on the remaining nodes nor any later write may be
 //! lost.
+//!
+//! The model has no regions: its quorums are majorities of all replicas.
 
 use stateright::{Model, Property};
 
@@ -37,36 +39,64 @@ fn each(nodes: Nodes) -> impl Iterator<Item = usize> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
     /// A replica that knows a newer layout accepts writes from coordinators that do not know it.
+    ///
+    /// Failure: The new replicas have copied their data. Then a write that uses only the old layout
+    /// reaches two of the old replicas.
     UnfencedWrites,
     /// An exchange counts although its source does not know the new layout.
     UnfencedSources,
     /// One source is enough to bootstrap a replica.
+    ///
+    /// Failure: It is copied from only one node, which lacks the write.
     OneSource,
     /// A node that was in the previous layout counts as bootstrapped.
+    ///
+    /// Failure: Five replicas become three. Of these, only one has a write that three of the five
+    /// had acknowledged.
     KeptCountsAsBootstrapped,
     /// Reads use the new layout at once.
     ReadsNewAtOnce,
     /// A write uses only the new layout as soon as its coordinator knows it.
+    ///
+    /// Failure: Coordinators that still read by the old layout miss the write.
     WritesNewAtOnce,
     /// A write uses only the old layout until that is retired.
+    ///
+    /// Failure: After the data was copied, a write reaches only two of the old replicas.
     WritesOldOnly,
     /// The old layout is retired once all nodes are bootstrapped, even if other nodes do not know
     /// that.
+    ///
+    /// Failure: A node that does not know that the change is complete reads by the old layout.
     RetiredWhenBootstrapped,
     /// The old layout is retired once all nodes of the new layout know that they are bootstrapped.
     RetiredWhenNewKnow,
     /// A node that knows that all are bootstrapped still responds to reads of the old layout until
     /// it knows that the old layout is retired.
+    ///
+    /// Failure: A node is declared dead and hears nothing of the change. It reads by the old
+    /// layout, together with a node that does not know yet that this layout is retired.
     OldReadsUntilRetired,
     /// If no majority is left, one replica is enough.
+    ///
+    /// Failure: Three of five replicas are lost. One of them had accepted a write together with a
+    /// remaining one. A read asks only the other remaining one.
     OneLeftIsEnough,
     /// If no majority is left, nodes that were declared dead count as well.
+    ///
+    /// Failure: One of two replicas is declared dead, but still runs. Only this one acknowledges a
+    /// write.
     DeadResponse,
     /// Reads use the old layout even if none of its nodes is left.
     NobodyIsRead,
     /// A write needs no quorum in a layout that was superseded before it was complete.
+    ///
+    /// Failure: A node knows that this layout is complete, reads by it, and misses later writes.
     OvertakenTakesNothing,
     /// A replica that leaves accepts writes that name a layout which it does not know.
+    ///
+    /// Failure: It accepts a write and deletes it. Then it becomes a replica again, without the
+    /// write.
     LeaversTakeAll,
     /// A2: all layouts have the quorum size of the first one.
     OldQuorumSize,

@@ -4,8 +4,24 @@
 //! - `world`: the replicas, their connections, the faults and the layout changes.
 //!
 //! One replica owns at a time, unless an [`Exception`] occurs. Each [`Defect`] removes one part of
-//! the algorithm, and then breaks a [`CheckedProperty`]. `docs/design/models.md` lists the
-//! simplifications.
+//! the algorithm, and then breaks a [`CheckedProperty`].
+//!
+//! The model covers permissions without tokens, which linearizable buckets and feature level 1 use.
+//! With the tokens of level 2 ([`crate::fencing`]), two owners can still exist, but only one gets a
+//! conflicting write acknowledged, unless the bucket has `local_conditions`.
+//!
+//! In two cases, an owner never learns that another node has gone on without it: only the other
+//! node notices a lost connection to its monitor, or all its requests are lost. The owner then
+//! decides from its own copy until a hint, a read repair or anti-entropy updates it.
+//!
+//! Assumptions:
+//!
+//! - The model has no clock. A wait for a running peer times out only if an exception allows it.
+//! - It has no keys or quorums. A new owner catches up in one step, and an owner reads a quorum for
+//!   no other reason.
+//! - It leaves out forwarding, the confirmations of a stop, and reservations.
+//! - A connection holds at most one copy of the current request, and one of an earlier request.
+//! - `Progress` shows that all writes *can* end. Under endless contention, a write may time out.
 
 mod node;
 mod world;

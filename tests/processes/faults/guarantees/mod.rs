@@ -15,6 +15,9 @@
 //! [`regions`] checks the promises for a healthy region in the same way. [`consensus`] checks the
 //! chains with lost disks, wrong clocks and layout changes. [`healthy`] is a load for tests of
 //! planned changes.
+//!
+//! The checks without faults skip a history if a request was slow or needed a fallback. On a busy
+//! machine, they therefore check little.
 
 mod chains;
 mod clients;

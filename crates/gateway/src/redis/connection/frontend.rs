@@ -1,5 +1,10 @@
 //! The components that all connections of a Redis frontend share, and those that the frontends of a
 //! machine share.
+//!
+//! A connection pool to one address reaches all nodes of a machine, so they share the script cache,
+//! `SCAN` cursors and client ids. They share only data, because a node's tasks end when it
+//! restarts, and its thread may hang. Each frontend keeps its own notification feed, because each
+//! handover of a shared one could disconnect all subscribers of the machine.
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};

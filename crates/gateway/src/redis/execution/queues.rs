@@ -8,6 +8,10 @@
 //!
 //! *Invariant:* if a frontend loses its turn during a batch, the batch's transactions end with an
 //! unknown outcome and never run again, because their commit may have been sent.
+//!
+//! With a queue per frontend, their batches on a hot key would conflict. A fixed node per hash tag
+//! would need its own failure detector. The price is that a busy node delays the hash tags whose
+//! turn it has.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,6 +3,9 @@
 //! This is optimistic concurrency control (Kung and Robinson, 1981). A key is read from its first
 //! replica when a command needs it. The commit is a single write of the commands that changed
 //! anything, which the replica runs again, on condition that none of the used keys has changed.
+//!
+//! A script that only reads is checked in the same way. Reading its keys twice would miss a value
+//! that came and went in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

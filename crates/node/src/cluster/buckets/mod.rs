@@ -32,6 +32,9 @@
 //!
 //! *Invariant:* automatic creation does not override an explicit bucket, or undo its drop. The
 //! generation numbers in [`superseded`] and [`BucketEntry::is_explicit`] ensure this in any merge.
+//!
+//! Entries are never deleted, because all nodes would first have to agree that no record and no
+//! hint of the old generation is left. A dropped name can be used again, and needs no new entry.
 
 mod groups;
 mod keyspaces;

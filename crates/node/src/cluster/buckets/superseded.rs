@@ -1,8 +1,17 @@
 //! Superseded generations: schema versions of a bucket that lost a race. A first put creates a
-//! bucket implicitly, and a concurrent creation with other properties replaces it (decision 9).
+//! bucket implicitly, and a concurrent creation with other properties replaces it.
 //!
 //! Replicas reject client reads and writes in such a generation. It may contain acknowledged
 //! writes, though, so handoff, anti-entropy, repair and rebalancing treat it like any other bucket.
+//!
+//! To prevent the race, nodes would have to stop writes and agree on commit or abort. Instead, a
+//! creation adds 1,024 to 9,215 to the generation, by a hash of its kind and placement. Concurrent
+//! creations that agree share a generation, and otherwise the greater one supersedes the other.
+//!
+//! One in 8,192 pairs of different properties has the same hash. If these race, they share a bucket
+//! id, and the records of the loser can be lost. The same holds if `FLUSHDB` races with a drop
+//! through a node that has missed the creation. A longer hash would use up the generation's 32 bits
+//! sooner: now a name can be created at least 460,000 times.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Detects gray failures: nodes that are up, but slow, hanging or flapping. Decision 54 gives the
-//! reasons.
+//! Detects gray failures: nodes that are up, but slow, hanging or flapping. Such a node would
+//! otherwise keep its write ownership, and fail more requests than a dead one.
 //!
 //! Once a second, each node checks its own disk and the peers that it monitors. Its commit reports
 //! serve as probes and carry its suspicions to all nodes, so connected nodes count the same votes.
@@ -13,6 +13,30 @@
 //!
 //! *Invariant:* health changes only the order of preference, and rule A9. All other quorums,
 //! replication, permissions and maintenance depend on [`NodeContext::is_up`] alone.
+//!
+//! # Reasons
+//!
+//! - Commit reports queue behind replicated writes, and their replies wait for the disk. So one
+//!   delay covers the link, the event loop and slow syncs.
+//! - Nodes vote, because with private opinions they would prefer different owners, and the
+//!   ownership would move with each write.
+//! - A node is avoided early and reported late. A wrong preference only moves ownership, whereas a
+//!   wrong report wakes an operator.
+//! - Overload is no symptom. A node with a saturated thread reports that, and its latency does not
+//!   count.
+//!
+//! # Limits
+//!
+//! - Slow nodes are found only among three or more, and flapping ones only in regions of three or
+//!   more. One slow link is not found, nor is a slow link of a node that no other region monitors.
+//! - A node that swaps or lacks CPU time counts as overloaded, and not as slow.
+//! - A hanging disk is found only when the node uses it.
+//! - A node behind a congested link hears votes and requests for permission late. The first
+//!   exclusive write of each vnode then waits two seconds.
+//! - While a link between two healthy nodes is cut, nodes may disagree about whom to avoid.
+//! - Health moves no request with a local quorum out of its region, because reads from the region's
+//!   replicas would miss acknowledged writes. So writes fail while a region's only replica has a
+//!   full or hanging disk, and succeed once that node is stopped.
 
 mod slowness;
 

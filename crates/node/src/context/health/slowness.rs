@@ -1,8 +1,22 @@
-//! Latency outlier detection below the thresholds of the symptoms. Decision 70 gives the reasons.
+//! Latency outlier detection below the thresholds of the symptoms. Quorums mask such a node, but
+//! each Paxos round needs the owner's vote.
 //!
 //! Commit reports tell each node the sync times of its peers, and how promptly it responds to their
 //! probes. From these, the node decides whether it is *slow*, and announces that in its own
 //! reports. The only effect is that it comes last as an owner of linearizable vnodes.
+//!
+//! The node decides for itself, so that all nodes agree on the owner. Disks are compared with
+//! disks, because a probe waits for pending commits, and the replicas of a hot key respond later
+//! than idle nodes. Load is no fault, because it would follow the ownership.
+//!
+//! # Limits
+//!
+//! - Response times are compared only among three or more machines of a region. A node that is much
+//!   farther away than the rest of its region counts as slow.
+//! - A node is not slow if half of the other machines are as slow, or if most of its syncs are
+//!   fast.
+//! - Stepping aside ignores distance. With one replica per region, the next owner is in another
+//!   region.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

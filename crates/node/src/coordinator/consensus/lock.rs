@@ -1,6 +1,6 @@
 //! The state machine of a lock: a holder with a lease, and a FIFO queue. As in etcd, renewals
-//! change only the owner's memory, and a new owner restarts all leases. `docs/design/locks.md` has
-//! the rules.
+//! change only the owner's memory, and a new owner restarts all leases.
+//! `docs/design/linearizable.md` has the rules.
 
 use std::time::Duration;
 

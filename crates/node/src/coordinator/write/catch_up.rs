@@ -1,5 +1,8 @@
 //! Catches up a replica that cannot merge a trimmed delta, because it has missed earlier writes of
-//! the key (decision 65).
+//! the key.
+//!
+//! Only the missing chunks of operation ids are sent. Resending all of them could take longer than
+//! filling the next one, and the replica would never catch up.
 
 use quorate_causal::{DotSet, Record};
 use quorate_protocol::{KeyChange, MergeRequest, MissingDependencies, RequestId};

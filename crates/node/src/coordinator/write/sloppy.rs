@@ -124,7 +124,7 @@ impl Coordinator {
 
     /// Withholds a large hint until the quorum needs it, and returns whether it did. The hint for
     /// an increment of a busy counter contains all its recent operation ids, and a fallback cannot
-    /// store that many bytes at the write rate (decision 65).
+    /// store that many bytes at the write rate.
     pub(super) fn try_withhold_hint(
         &mut self,
         cx: &NodeContext,

@@ -41,7 +41,7 @@ impl<W> Replica<W> {
     ///
     /// Without this wait, a client could read and delete a value that is not on disk yet. If the
     /// replica then lost power, it would lose both that value and the tombstone of the older value
-    /// that it replaced, resurrecting the older value. See decision 7.
+    /// that it replaced, resurrecting the older value.
     pub(crate) fn reply_to_read(
         &mut self,
         read: &ReadRequest,

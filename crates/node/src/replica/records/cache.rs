@@ -1,4 +1,4 @@
-//! An LRU cache of decoded large records and their indexes (decision 63).
+//! An LRU cache of decoded large records and their indexes.
 //!
 //! *Invariant:* the cache never affects a response, a delta or a row. An entry is used in place of
 //! the stored record only if it has the same head row, byte for byte. So bucket drops, layout

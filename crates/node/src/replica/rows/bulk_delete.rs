@@ -1,7 +1,7 @@
 //! Bulk deletes in time slices, for dropped buckets and for vnodes that have moved away.
 //!
 //! Each range tombstone slows down reads and triggers a compaction, so range deletes are used only
-//! for large numbers of rows, and point deletes otherwise (decision 41).
+//! for large numbers of rows, and point deletes otherwise.
 
 use std::ops::{ControlFlow, Range};
 

@@ -1,4 +1,4 @@
-//! Computes the rows to prefetch for each kind of work. Decision 42 gives the reasons.
+//! Computes the rows to prefetch for each kind of work.
 //!
 //! *Invariant:* prefetching is only advisory. Reading a row that was not prefetched merely blocks
 //! the node on the disk.

@@ -1,9 +1,16 @@
-//! The two rows of a large record: a *snapshot*, and a *head row* with the join of all later deltas
-//! (decision 63). The record is the merge of both.
+//! The two rows of a large record: a *snapshot*, and a *head row* with the join of all later
+//! deltas. The record is the merge of both.
 //!
 //! The head takes the record's place in [`Family::Records`], and contains its snapshot's checksum.
 //! A head without that snapshot is corrupt (rule R18), and a snapshot without a head is ignored, so
 //! the loss of either row never looks like an older version of the record.
+//!
+//! A write thus commits bytes in proportion to the square root of the record's size. The head
+//! stores the *accepted* delta, because replaying an incoming one would resurrect values that the
+//! dot clock has rejected.
+//!
+//! A row per delta would commit fewer bytes, but needs range reads, gap detection and mass deletes.
+//! A row per item needs indexes on disk, and a lost row would look like a removed item.
 
 use std::borrow::Cow;
 

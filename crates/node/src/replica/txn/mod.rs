@@ -14,7 +14,7 @@
 //!
 //! 4. It adds the changed pages of that clock, so that a dot is stored with its record.
 //! 5. It numbers the commit for rollback detection (rule R2), and passes it to the storage engine.
-//! 6. It marks the records as unwritten, so that reads of them wait for the disk (decision 7).
+//! 6. It marks the records as unwritten, so that reads of them wait for the disk.
 //! 7. It returns the barrier for which an acknowledgement must wait.
 //!
 //! Hints are not stored here (see `hint_store`). Dropped buckets and vnodes that have moved away

@@ -1,5 +1,4 @@
-//! Hides stale values from the writes that a recovering or bootstrapping vnode coordinates
-//! (decision 50).
+//! Hides stale values from the writes that a recovering or bootstrapping vnode coordinates.
 //!
 //! After a rollback, a record may contain values that were deleted long ago. Conditions and replies
 //! therefore use only its *confirmed* values: those returned by the preceding quorum read, and

@@ -455,9 +455,9 @@ pub(crate) fn decode_changes(merge: &MergeRequest) -> Result<Vec<Record>, Reject
         .map_err(|e| Rejection::Malformed(format!("cannot decode the record to merge: {e}")))
 }
 
-/// Completes the merge of `local` and `incoming` if either has had data stripped (decision 40). The
-/// data of an expired value remains deleted, so that a returning replica does not refill the disks
-/// of the others. Any other value keeps the data that the merge has restored.
+/// Completes the merge of `local` and `incoming` if either has had data stripped. The data of an
+/// expired value remains deleted, so that a returning replica does not refill the disks of the
+/// others. Any other value keeps the data that the merge has restored.
 ///
 /// This replica rejects incoming data as soon as the value has expired, but deletes its own copy
 /// only when the expiry sweep would. It therefore keeps the data of a Redis value, which a third

@@ -1,4 +1,4 @@
-//! Plain overwrites: writes that replace a record's whole contents with one value (decision 51).
+//! Plain overwrites: writes that replace a record's whole contents with one value.
 //!
 //! - Such a write carries all tombstones of its key. Its record is then *self-contained*, and needs
 //!   no garbage collection (rule R14).
@@ -6,6 +6,12 @@
 //!
 //! *Invariant:* a header's value is truncated, so only a change that replaces this value is merged
 //! into it, and a header is never sent or stored as a record.
+//!
+//! Otherwise, garbage collection would read and rewrite each overwritten record for a tombstone of
+//! about 22 bytes, and each replica would read the old value before replacing it.
+//!
+//! The price is a larger leaf, and that an overwrite replaces a lost or corrupt record without
+//! noticing. Tombstones that exceed the size limit, as with about five actors, are still purged.
 
 use quorate_causal::{DotView as _, Record};
 use quorate_crdt::sole_value;

@@ -1,4 +1,4 @@
-//! Large collections are stored as a snapshot and a head, and cached with an index (decision 63).
+//! Large collections are stored as a snapshot and a head, and cached with an index.
 
 mod cache;
 mod costs;

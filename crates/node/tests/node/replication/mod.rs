@@ -1,4 +1,4 @@
-//! Alterations of keyspaces. `docs/design/replication.md` has the rules A1 to A11.
+//! Alterations of keyspaces. `docs/design/membership.md` has the rules A1 to A12.
 //!
 //! - `copies` changes `n` and the regions of sets with data (A1, A2, A5 to A7).
 //! - `sets` tests what users see, and which set a new bucket gets (A3, A4).

@@ -7,6 +7,10 @@
 //! *Invariant:* no request waits for the collector. Spans that the collector does not accept in
 //! time are dropped and counted. Only at shutdown does a node wait briefly for the remaining spans
 //! to be sent.
+//!
+//! There is no HTTPS and no authentication, because the usual setup has a collector on each
+//! machine, which encrypts, authenticates and buffers. Metrics are not exported, because a
+//! collector can scrape `/metrics`.
 
 mod exporter;
 mod otlp;

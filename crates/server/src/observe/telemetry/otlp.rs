@@ -2,6 +2,10 @@
 //!
 //! The [specification](https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding) requires
 //! hexadecimal ids, numbers for enums, and strings for 64-bit integers.
+//!
+//! No library helps here. `opentelemetry-otlp` exports spans that follow a program's calls, whereas
+//! ours follow messages. Filling the types of `opentelemetry-proto` takes as much code as writing
+//! the JSON, and adds eight crates.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

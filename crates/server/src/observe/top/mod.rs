@@ -1,7 +1,15 @@
-//! Request sampling for `quorate top` (decision 72).
+//! Request sampling for `quorate top`.
 //!
 //! *Invariant:* a request is counted only where its client connected, after authorization and
 //! before load shedding.
+//!
+//! Only that node knows the credential. Counting on the replicas would include repairs and miss
+//! shed requests, and counting permanently would add hashing to every request. A node does not see
+//! the requests that a standalone gateway sheds.
+//!
+//! The CLI contacts each node itself, so a hung node costs only its own sample. A node removes the
+//! keys that the requester may not read. It sends no hash in their place, because that would not
+//! hide a guessable key.
 
 mod sketch;
 

@@ -1,5 +1,7 @@
 //! The frequent items algorithm of Misra and Gries (1982): finds the most frequent items of a
 //! stream in bounded memory.
+//!
+//! Unlike Space-Saving, it never overcounts, so uniform load shows no false hot key.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

@@ -1,5 +1,6 @@
 //! The failure detector for connections between nodes: dead peer detection on demand, as in
-//! RFC 3706. Decision 55 gives the reasons.
+//! RFC 3706. Keep-alives on all connections would make the cost of an idle node grow with its
+//! cluster.
 //!
 //! An idle connection carries no packets. Keep-alives are sent only while the sans-I/O node
 //! monitors the peer, while a request awaits its response, or between a probe and the peer's next

@@ -2,6 +2,14 @@
 //!
 //! They use the same [`ResourcePool`] and [`Quotas`] as HTTP and Redis clients. A connection is
 //! charged to the name in its certificate. Connections between nodes have none of these limits.
+//!
+//! - Flow-control credit cannot be taken back, so a connection starts with a small window.
+//! - A large frame without capacity is discarded and rejected. If it waited, its bytes could fill
+//!   the window and deadlock the frames that hold the memory.
+//! - Each connection has a small allowance outside the pool, so that a stalled one cannot silence
+//!   the others of its credential.
+//! - Requests beyond a rate are rejected. If the node stopped reading instead, it could execute a
+//!   write long after its timeout.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

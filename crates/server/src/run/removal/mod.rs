@@ -1,4 +1,4 @@
-//! Certificate revocation and decommissioning, as a sans-I/O state machine (decision 60).
+//! Certificate revocation and decommissioning, as a sans-I/O state machine.
 //!
 //! Nodes replicate a grow-only revocation list: they send it first on each connection, and then
 //! each addition. All nodes revoke a dead node once its last layout has retired. A node that leaves

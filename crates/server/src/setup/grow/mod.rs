@@ -1,7 +1,18 @@
-//! Adds nodes to the files of existing machines. See decision 76.
+//! Adds nodes to the files of existing machines.
 //!
 //! All machines are planned and checked before anything is written. A machine's configuration is
 //! replaced last, and a repeated run takes over the nodes that an interrupted one has recorded.
+//!
+//! The files are edited rather than generated again, so that settings and comments survive. A
+//! machine keeps its name, even if that is also the name of its first node, because the layout and
+//! service units refer to it.
+//!
+//! The command runs where the CA key is, so it relies on the cores, memory and file systems that
+//! the nodes report. It cannot see mount points, environment variables or other programs' ports,
+//! and it checks file systems that share a pool, such as ZFS datasets, separately.
+//!
+//! The new nodes join by an ordinary layout change, which copies data within the machine. Splitting
+//! a database locally would avoid the copy, but would be a second way to move partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

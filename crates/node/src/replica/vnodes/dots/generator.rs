@@ -71,9 +71,9 @@ impl DotGenerator {
         self.actor.map(|actor| Dot { actor, counter })
     }
 
-    /// Call this before incrementing a CRDT total. An actor may only add to its latest total
-    /// (decision 23), or the increments in between would be lost. This switches to a new actor id
-    /// if the local total may be stale.
+    /// Call this before incrementing a CRDT total. An actor may only add to its latest total, or
+    /// the increments in between would be lost. This switches to a new actor id if the local total
+    /// may be stale.
     pub(crate) fn prepare_for_increment(&mut self) {
         if self.has_old_total {
             *self = DotGenerator::default();

@@ -4,7 +4,8 @@
 //! Keys are not transferred in the order of their dots, so while a new vnode bootstraps, its clock
 //! has about as many holes as keys. One hole remains for each value that was overwritten before the
 //! transfer. The clock and the adopted dots are therefore paged, and the write path never copies a
-//! whole set. See decision 41.
+//! whole set. Rows for fixed ranges of counters, or compressed bitmaps, would grow with the number
+//! of writes even without holes. With pages, a clock without holes is one row.
 
 pub(crate) mod generator;
 

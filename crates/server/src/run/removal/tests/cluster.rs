@@ -517,7 +517,7 @@ impl Cluster {
         assert!(is_removed || !stays_removed, "node {id} forgot its removal");
     }
 
-    /// Only members lose disks. A former member would forget its removal (decision 60).
+    /// Only members lose disks. A former member would forget its removal.
     fn lose_disk(&mut self, id: u64) {
         if id == ANCHOR || !self.is_member(id) {
             return;
