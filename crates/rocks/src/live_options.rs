@@ -18,9 +18,9 @@
 //! file quarantine after a failed MANIFEST write. RocksDB then deletes files that the MANIFEST
 //! references, and the database no longer opens.
 //!
-//! **Cause.** After a failed write, `VersionSet::ProcessManifestWrites` (`db/version_set.cc`, line
-//! 6104) stores the error in `io_status_`, and quarantines the edit's new files. The next
-//! successful write, which goes to a new MANIFEST, resets both:
+//! **Cause.** After a failed write, `VersionSet::ProcessManifestWrites` in `db/version_set.cc:6104`
+//! stores the error in `io_status_`, and quarantines the edit's new files. The next successful
+//! write, which goes to a new MANIFEST, resets both:
 //!
 //! ```text
 //! } else if (!io_status_.ok()) {
