@@ -10,7 +10,6 @@ const PAGES = {
   traffic: "traffic",
   cluster: "cluster",
   keys: "keys/carts/ada",
-  counter: "keys/likes/page%2F1",
   regions: "regions",
   changes: "changes",
   try: "try",
