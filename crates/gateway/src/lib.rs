@@ -24,6 +24,7 @@
 //! | `GET /v1/buckets` | 200 with every bucket that was created |
 //! | `GET`, `HEAD`, `PUT /v1/buckets/B` | 200 with its properties |
 //! | `DELETE /v1/buckets/B?confirm=B` | 204: the bucket and everything in it is dropped |
+//! | `GET /v1/credential` | 200 with the name, roles and buckets of the client's token |
 //! | `GET /healthz` | 200 while the process is alive, and no thread of a machine hangs |
 //! | `GET /readyz` | 200, or 503 with the reason |
 //! | `GET /v1/cluster` | the nodes, their status, and current problems |

@@ -29,7 +29,8 @@ use super::response::date::date_header;
 use super::response::render::{self, JSON};
 use super::routes::table::Route;
 use super::routes::{
-    batch, buckets, cluster, experiment, keys, listing, locks, openapi, probes, repair, watch,
+    batch, buckets, cluster, credential, experiment, keys, listing, locks, openapi, probes, repair,
+    watch,
 };
 use crate::shared::access::{AccessRules, RequestCredential};
 use crate::shared::backend::{Backend, unix_time};
@@ -241,6 +242,7 @@ async fn handle_request(
         Route::GetBucket(name) => buckets::get(backend, parts, name).await,
         Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
+        Route::Credential => credential::get(backend),
         Route::Metrics => cluster::metrics(gateway, parts).await,
         Route::Overview => cluster::get_overview(backend, parts).await,
         Route::Layout => Ok(render::ok(

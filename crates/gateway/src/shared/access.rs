@@ -200,7 +200,8 @@ impl RestrictedBackend {
         self.allows(&Request::Get(Get::new(bucket, "", Options::default())))
     }
 
-    fn credential(&self) -> Result<Option<Arc<Credential>>, Rejection> {
+    /// Looks up the sender's credential. `None` if the sender has no token.
+    pub(crate) fn credential(&self) -> Result<Option<Arc<Credential>>, Rejection> {
         let found = self
             .sender
             .as_ref()

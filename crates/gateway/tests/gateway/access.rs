@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_access::{Grant, Role};
 use quorate_gateway::{AccessRules, Limits, RouteScope};
+use serde_json::json;
 
 use crate::common::TestGateway;
 
@@ -64,6 +65,7 @@ async fn without_a_valid_token_only_health_checks_are_served() {
             ("GET", "/v1/cluster"),
             ("POST", "/v1/cluster/repair"),
             ("GET", "/metrics"),
+            ("GET", "/v1/credential"),
             ("GET", "/nothing/here"),
         ] {
             let reply = http.send_request(method, path, &headers, "v").await;
@@ -86,6 +88,20 @@ async fn without_a_valid_token_only_health_checks_are_served() {
             200
         );
     }
+    assert!(http.store.calls().is_empty());
+}
+
+#[tokio::test]
+async fn a_client_sees_its_own_credential() {
+    let http = TestGateway::new();
+    let (header, token) = bearer(&http, "shop", Role::Read, Some("cart*"));
+    let reply = http.get_with("/v1/credential", (header, &token)).await;
+    let expected = json!({"name": "shop", "roles": ["read"], "buckets": ["cart*"]});
+    assert_eq!(reply.is(200).json(), expected);
+
+    let reply = http.get("/v1/credential").await;
+    let roles = ["read", "write", "buckets", "metrics", "operator"];
+    assert_eq!(reply.is(200).json(), json!({"roles": roles, "buckets": []}));
     assert!(http.store.calls().is_empty());
 }
 
@@ -321,7 +337,7 @@ async fn administrators_and_clients_can_have_separate_addresses() {
         reply.says("admin_listen").problem(403, "permission-denied");
         assert_ne!(administrators.get(path).await.status, 403, "{path}");
     }
-    for path in [KEY, "/v1/buckets", "/v1/clusters"] {
+    for path in [KEY, "/v1/buckets", "/v1/clusters", "/v1/credential"] {
         administrators
             .get(path)
             .await

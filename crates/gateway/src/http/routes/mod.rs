@@ -4,6 +4,7 @@ pub(crate) mod batch;
 pub(crate) mod buckets;
 pub(crate) mod cluster;
 pub(crate) mod console;
+pub(crate) mod credential;
 pub(crate) mod experiment;
 pub(crate) mod keys;
 pub(crate) mod listing;

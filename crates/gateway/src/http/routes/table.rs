@@ -24,6 +24,7 @@ pub(crate) enum Route<'a> {
     GetBucket(&'a str),
     PutBucket(&'a str),
     DropBucket(&'a str),
+    Credential,
     Metrics,
     Overview,
     Layout,
@@ -102,6 +103,7 @@ impl<'a> Route<'a> {
             ("/v1/cluster/layout", _) => only_get(Route::Layout),
             ("/v1/cluster/plan", _) => only_get(Route::Plan),
             ("/v1/cluster/progress", _) => only_get(Route::Progress),
+            ("/v1/credential", _) => only_get(Route::Credential),
             ("/metrics", _) => only_get(Route::Metrics),
             ("/healthz", _) => only_get(Route::Health),
             ("/readyz", _) => only_get(Route::Readiness),
@@ -143,6 +145,7 @@ impl<'a> Route<'a> {
             Route::PutExperiment => none.body(),
             Route::ListBuckets
             | Route::GetBucket(_)
+            | Route::Credential
             | Route::Metrics
             | Route::Overview
             | Route::Layout

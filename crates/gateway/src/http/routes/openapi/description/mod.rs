@@ -2,8 +2,8 @@
 //!
 //! The gateway has its own routing table (`table`) instead of axum's, because keys may contain any
 //! character. Each operation is therefore described by an empty function with `#[utoipa::path]`, in
-//! the module for its topic: [`keys`], [`batch`], [`typed`], [`locks`], [`buckets`], [`cluster`] or
-//! [`health`]. The function name becomes the method name in generated clients.
+//! the module for its topic: [`keys`], [`batch`], [`typed`], [`locks`], [`buckets`], [`cluster`],
+//! [`credential`] or [`health`]. The function name becomes the method name in generated clients.
 //!
 //! When you change the API, update the description too:
 //!
@@ -21,6 +21,7 @@
 mod batch;
 mod buckets;
 mod cluster;
+mod credential;
 mod health;
 mod keys;
 mod locks;
@@ -116,6 +117,7 @@ const DESCRIPTION: &str = "Any node can serve any request.\n\n- Errors are probl
         buckets::get_bucket,
         buckets::put_bucket,
         buckets::drop_bucket,
+        credential::get_credential,
         cluster::get_cluster,
         cluster::get_layout,
         cluster::get_layout_plan,
@@ -153,6 +155,7 @@ const DESCRIPTION: &str = "Any node can serve any request.\n\n- Errors are probl
         (name = "typed", description = "Counters, sets and maps"),
         (name = "locks", description = "Locks"),
         (name = "buckets", description = "Buckets"),
+        (name = "credential", description = "Credentials"),
         (name = "cluster", description = "Cluster"),
         (name = "health", description = "Health checks and OpenAPI"),
     ),
