@@ -16,6 +16,7 @@ mod listing;
 mod locks;
 mod openapi;
 mod redis;
+mod redis_commands;
 mod redis_info;
 mod redis_siblings;
 mod requests;

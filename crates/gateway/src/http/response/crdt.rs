@@ -14,21 +14,12 @@ use serde_json::{Value as Json, json};
 use super::{explain, value_headers};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::Operation;
-use crate::http::request::{headers, json_body, selection};
+use crate::http::request::{headers, selection};
 
 /// The maximum length of an entity tag, which grows with the number of elements. By default, nginx
 /// limits all response headers together to 4 KiB. A longer tag is omitted, and the client can use
 /// the context in the body instead.
 const TAG_BYTES_MAX: usize = 2 * 1024;
-
-/// Parses a request body into a CRDT operation and its causal context.
-pub(crate) fn parse_change(
-    document: &[u8],
-    expiry: Option<ExpirySpec>,
-) -> Result<(Change, Option<Bytes>), Problem> {
-    let json = json_body::parse_object(document, r#"{"increment": 1}"#)?;
-    change_from_json(&json, expiry)
-}
 
 /// Converts JSON into a CRDT operation and its causal context. `expiry` is the new time to live of
 /// the whole value.

@@ -6,11 +6,13 @@ use axum::http::request::Parts;
 use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use quorate_protocol::{
-    Action, BucketAction, BucketKind, BucketMismatch, BucketRequest, BucketRequirement, Condition,
-    Get, Header, KeyContent, KeyResponse, KeyWrite, NewValue, Rejection, Request, Response, Value,
-    Write,
+    Action, BucketAction, BucketKind, BucketMismatch, BucketRequest, BucketRequirement, Change,
+    Condition, ExpirySpec, Get, Header, KeyContent, KeyResponse, KeyWrite, NewValue, Rejection,
+    Request, Response, Value, Write,
 };
+use quorate_redis::KeyCommand;
 
+use super::redis_commands;
 use crate::http::gateway::{Gateway, discard_body};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, KeyRoute, Target};
@@ -62,12 +64,22 @@ pub(crate) async fn handle_key_request(
             let (document, permit) = gateway.read_body(parts, body).await?;
             _permit = Some(permit);
             headers::require_json(&parts.headers)?;
-            let (change, body_context) = json_body::parse(document, move |document| {
-                crdt::parse_change(document, expiry)
+            let parsed = json_body::parse(document, move |document| {
+                ChangeBody::parse(document, expiry)
             })
             .await?;
-            context = body_context;
-            Some(Action::Change(change))
+            match parsed {
+                ChangeBody::Crdt(change, body_context) => {
+                    context = body_context;
+                    Some(Action::Change(change))
+                }
+                ChangeBody::Redis(command) => {
+                    let target = Target { bucket, key };
+                    let pending =
+                        redis_commands::run(gateway, parts, &params, target, condition, command);
+                    return Box::pin(pending).await;
+                }
+            }
         }
         Operation::Delete => Some(Action::Delete),
         // A get with `touch` also sets the time to live.
@@ -168,6 +180,24 @@ fn check_route_matches_kind(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Resu
         )),
     };
     Err(rejection.into())
+}
+
+/// The parsed body of a `POST`.
+enum ChangeBody {
+    /// An operation on a counter, set or map, and its causal context.
+    Crdt(Change, Option<Bytes>),
+    Redis(KeyCommand),
+}
+
+impl ChangeBody {
+    fn parse(document: &[u8], expiry: Option<ExpirySpec>) -> Result<Self, Problem> {
+        let json = json_body::parse_object(document, r#"{"increment": 1}"#)?;
+        if json.get("redis").is_some() {
+            return redis_commands::parse(json).map(ChangeBody::Redis);
+        }
+        let (change, context) = crdt::change_from_json(&json, expiry)?;
+        Ok(ChangeBody::Crdt(change, context))
+    }
 }
 
 /// The parsed path, query and headers of a single-key request.

@@ -11,6 +11,7 @@ pub(crate) mod listing;
 pub(crate) mod locks;
 pub(crate) mod openapi;
 pub(crate) mod probes;
+pub(crate) mod redis_commands;
 pub(crate) mod repair;
 pub(crate) mod table;
 pub(crate) mod watch;

@@ -58,7 +58,7 @@ values! {
     SetValue SetKind::Set set_schema
     /// A map.
     MapValue MapKind::Map map_schema
-    /// A Redis value. Only Redis clients can modify it.
+    /// A Redis value.
     RedisValue RedisKind::Redis redis_schema
 }
 
@@ -119,6 +119,7 @@ enum TypedOperation {
     Counter(CounterOperation),
     Set(SetOperation),
     Map(MapOperation),
+    Redis(RedisOperation),
 }
 
 /// A counter operation.
@@ -184,6 +185,20 @@ struct MapOperation {
     retry: bool,
 }
 
+/// A command on a Redis value. An error reply, such as `WRONGTYPE`, is returned as status `409`.
+/// Other replies are discarded, so use `If-Match` or `If-None-Match` instead of `NX` and `XX`. Not
+/// supported in batches, or with `ttl`, `ttl_if_new` or `return_body`.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"redis": ["HSET", "name", "Ada"]})))]
+struct RedisOperation {
+    /// The command name and its arguments, without the key: `SET`, `HSET`, `HDEL`, `SADD`, `SREM`,
+    /// `LPUSH`, `RPUSH`, `LREM`, `ZADD` or `ZREM`. An argument with a `\x` prefix is hex-encoded.
+    /// `SET` keeps the TTL only with `KEEPTTL`.
+    #[schema(min_items = 2)]
+    redis: Vec<String>,
+}
+
 /// Get a counter, set or map
 ///
 /// With `Accept: text/event-stream`, watches the key.
@@ -216,6 +231,8 @@ struct MapOperation {
 pub(super) fn get_typed_value() {}
 
 /// Update a counter, set or map
+///
+/// In a Redis database, runs a command on the key.
 #[utoipa::path(
     post,
     path = "/v1/buckets/{bucket}/crdt/{key}",
