@@ -1,9 +1,10 @@
-// The bucket list. A user who may not list buckets opens them by name.
+// The bucket list. A user who may not list buckets sees those that the token names.
 
 import { useState } from "preact/hooks";
-import { type Bucket, get, isDenied } from "./api";
+import { type Bucket, get } from "./api";
 import { LoadError } from "./errors";
 import { linkTo } from "./hooks";
+import { type Credential, isPrefixPattern, mayListBuckets } from "./permissions";
 import { useLoaded } from "./polling";
 import { recentBuckets } from "./session";
 
@@ -11,22 +12,22 @@ import { recentBuckets } from "./session";
 const VISIBLE_MAX = 200;
 const REFRESH_PAUSE_MS = 10_000;
 
-export function Buckets({ current, writes }: { current: string; writes: number }) {
+interface BucketsProps {
+  credential: Credential;
+  current: string;
+  writes: number;
+}
+
+export function Buckets({ credential, current, writes }: BucketsProps) {
   const [search, setSearch] = useState("");
-  const [mayList, setMayList] = useState(true);
-  const load = async (signal: AbortSignal) => {
-    try {
-      return (await get<{ buckets: Bucket[] }>("/v1/buckets", signal)).buckets;
-    } catch (error) {
-      if (!isDenied(error)) throw error;
-      setMayList(false);
-      return [];
-    }
-  };
+  const mayList = mayListBuckets(credential);
+  const load = async (signal: AbortSignal) =>
+    (await get<{ buckets: Bucket[] }>("/v1/buckets", signal)).buckets;
   const pause = () => REFRESH_PAUSE_MS;
   const { data: buckets, error } = useLoaded(mayList ? load : undefined, [writes], pause);
   const byName = new Map(buckets?.map((bucket) => [bucket.name, bucket]));
-  const known = mayList ? [...byName.keys()] : recentBuckets();
+  const granted = credential.buckets.filter((pattern) => !isPrefixPattern(pattern));
+  const known = mayList ? [...byName.keys()] : [...new Set([...granted, ...recentBuckets()])];
   // The current bucket may not exist yet.
   const names = current && !known.includes(current) ? [current, ...known] : known;
   const matches = names.filter((name) => name.includes(search));
@@ -57,9 +58,7 @@ export function Buckets({ current, writes }: { current: string; writes: number }
       {matches.length > VISIBLE_MAX && (
         <p class="muted">{matches.length - VISIBLE_MAX} more; refine the search.</p>
       )}
-      {!mayList && (
-        <p class="muted">This token cannot list buckets. Enter a bucket name to open it.</p>
-      )}
+      {!mayList && <p class="muted">{scopeText(credential)}</p>}
       {mayList && buckets?.length === 0 && (
         <p class="muted">
           No buckets yet. Create one with <code>quorate bucket create</code>.
@@ -67,6 +66,14 @@ export function Buckets({ current, writes }: { current: string; writes: number }
       )}
     </section>
   );
+}
+
+/** Describes the buckets of a token that cannot list them. */
+function scopeText({ name, buckets }: Credential): string {
+  const hint = "Enter a bucket name to open it.";
+  if (buckets.length === 0) return `Token “${name}” cannot list buckets. ${hint}`;
+  const scope = `Token “${name}” is limited to ${buckets.join(", ")}.`;
+  return buckets.some(isPrefixPattern) ? `${scope} ${hint}` : scope;
 }
 
 interface BucketLinkProps {

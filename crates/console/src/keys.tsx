@@ -5,12 +5,13 @@ import type { Layout, Overview } from "./api";
 import { Buckets } from "./buckets";
 import { KeyList } from "./key-list";
 import { KeyView } from "./key/view";
-import { useCanWrite } from "./permissions";
+import { type Credential, mayRead, mayWrite } from "./permissions";
 import { useLoaded } from "./polling";
 import { Ring } from "./ring";
 import { kindOf } from "./store";
 
 interface KeysProps {
+  credential: Credential;
   bucket: string;
   name: string;
   overview: Overview | undefined;
@@ -18,14 +19,18 @@ interface KeysProps {
 }
 
 export function Keys(props: KeysProps) {
+  const { credential, bucket } = props;
   const [writes, setWrites] = useState(0);
   const onWrite = () => setWrites((count) => count + 1);
   return (
     <div class="keys">
-      <Buckets current={props.bucket} writes={writes} />
-      {props.bucket && (
-        <OpenBucket key={props.bucket} {...props} writes={writes} onWrite={onWrite} />
-      )}
+      <Buckets credential={credential} current={bucket} writes={writes} />
+      {bucket &&
+        (mayRead(credential, bucket) ? (
+          <OpenBucket key={bucket} {...props} writes={writes} onWrite={onWrite} />
+        ) : (
+          <p class="card muted">This token cannot read the keys of {bucket}.</p>
+        ))}
     </div>
   );
 }
@@ -36,15 +41,16 @@ interface OpenBucketProps extends KeysProps {
   onWrite: () => void;
 }
 
-function OpenBucket({ bucket, name, overview, layout, writes, onWrite }: OpenBucketProps) {
-  const canWrite = useCanWrite(bucket);
+function OpenBucket(props: OpenBucketProps) {
+  const { credential, bucket, name, overview, layout, writes, onWrite } = props;
+  const canWrite = mayWrite(credential, bucket);
   const { data: kind } = useLoaded(() => kindOf(bucket), [bucket]);
-  // Only Redis clients can create Redis keys.
-  const canCreate = canWrite === true && kind !== undefined && kind !== "redis";
+  // The console edits only existing Redis keys.
+  const canCreate = canWrite && kind !== undefined && kind !== "redis";
   return (
     <>
       <KeyList bucket={bucket} current={name} writes={writes} canCreate={canCreate} />
-      {name && canWrite !== undefined && (
+      {name && (
         <KeyView key={name} bucket={bucket} name={name} canWrite={canWrite} onWrite={onWrite}>
           {(partition) =>
             layout &&

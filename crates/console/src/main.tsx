@@ -4,12 +4,12 @@ import { render } from "preact";
 import { type Layout, type Overview, Problem, isDenied } from "./api";
 import { Changes } from "./changes";
 import { Cluster } from "./cluster";
-import { loadErrorText } from "./errors";
+import { LoadError, loadErrorText } from "./errors";
 import { linkTo, useRoute } from "./hooks";
 import { Keys } from "./keys";
 import { Logo } from "./logo";
 import { byMachine } from "./machines";
-import { useServesKeys } from "./permissions";
+import { type Credential, mayUseKeysPage } from "./permissions";
 import { usePolled } from "./polling";
 import { Regions } from "./regions";
 import { accessToken, removeLegacyStorage, signOut } from "./session";
@@ -52,13 +52,14 @@ function App() {
   );
   const history = useHistory(overview);
   const hasExperiments = useHasExperiments(overview !== undefined);
-  const servesKeys = useServesKeys();
+  // The address for administrators serves neither this route nor keys.
+  const { data: credential, error: credentialError } = usePolled<Credential>("/v1/credential");
   const authenticationFailure = useAuthenticationFailure();
   if (authenticationFailure) return <SignIn failure={authenticationFailure} />;
   const pages = availablePages({
     // Until the first response, it is unknown whether the user may see the cluster.
     cluster: (overview !== undefined || error !== undefined) && !isDenied(error),
-    keys: servesKeys !== false,
+    keys: credential ? mayUseKeysPage(credential) : !isDenied(credentialError),
     experiments: hasExperiments ?? page === "try",
   });
   const isPending = page !== "keys" && overview === undefined && error === undefined;
@@ -89,7 +90,9 @@ function App() {
           <section class="card">
             <h1>No pages available</h1>
             <p>
-              This address is for administrators. To work with keys, use the address for clients.
+              {credential
+                ? "This token cannot read keys, and the cluster pages are not available."
+                : "This address is for administrators. For keys, use the address for clients."}
             </p>
           </section>
         )}
@@ -100,8 +103,15 @@ function App() {
             {!(error instanceof Problem) && overview && <OtherConsoles overview={overview} />}
           </section>
         )}
-        {current === "keys" && (
-          <Keys bucket={bucket} name={key} overview={overview} layout={layout} />
+        {current === "keys" && <LoadError error={credentialError} />}
+        {current === "keys" && credential && (
+          <Keys
+            credential={credential}
+            bucket={bucket}
+            name={key}
+            overview={overview}
+            layout={layout}
+          />
         )}
         {current === "cluster" && now && <Cluster overview={now} layout={layout} />}
         {current === "traffic" && now && <Traffic overview={now} history={history} />}

@@ -1,37 +1,41 @@
-// Finds out what the user may do. The HTTP API does not describe a token's roles, so the console
-// sends requests that need a role and change nothing.
+// What the user may do with buckets and keys. This mirrors `crates/access`, only to decide what the
+// console offers. The node still checks each request.
 
-import { Problem, isDenied, paths, send } from "./api";
-import { useLoaded } from "./polling";
+type Role = "read" | "write" | "buckets" | "metrics" | "operator";
 
-/** Any rejection other than a denial counts as allowed. The node still checks each real request. */
-async function isAllowed(request: Promise<Response>): Promise<boolean> {
-  try {
-    await request;
-    return true;
-  } catch (error) {
-    if (error instanceof Problem) return !isDenied(error);
-    throw error;
-  }
+/** The response of `GET /v1/credential`. */
+export interface Credential {
+  /** Absent if the node needs no token. */
+  name?: string;
+  roles: Role[];
+  /** Bucket names, or prefixes followed by `*`. Empty means all buckets. */
+  buckets: string[];
 }
 
-/** Whether this address serves keys, which the one for administrators does not. */
-export function useServesKeys(): boolean | undefined {
-  const headers = { "content-type": "application/json" };
-  const body = JSON.stringify({ ops: [] });
-  const check = (signal: AbortSignal) =>
-    isAllowed(send("/v1/batch", { method: "POST", headers, body, signal }));
-  return useLoaded(check, []).data;
+/** The cluster stores its own data in buckets with this prefix. */
+const RESERVED_PREFIX = "quorate.";
+
+const hasAnyRole = (credential: Credential, roles: Role[]) =>
+  roles.some((role) => credential.roles.includes(role));
+
+export const isPrefixPattern = (pattern: string) => pattern.endsWith("*");
+
+function allows(credential: Credential, roles: Role[], bucket: string): boolean {
+  if (bucket.startsWith(RESERVED_PREFIX)) return hasAnyRole(credential, ["operator"]);
+  const matches = (pattern: string) =>
+    isPrefixPattern(pattern) ? bucket.startsWith(pattern.slice(0, -1)) : bucket === pattern;
+  const isInScope = credential.buckets.length === 0 || credential.buckets.some(matches);
+  return isInScope && hasAnyRole(credential, roles);
 }
 
-/** Whether the user may write to a bucket. `undefined` until the node has responded. */
-export function useCanWrite(bucket: string): boolean | undefined {
-  const check = (signal: AbortSignal) => {
-    // A read with a reservation needs the `write` role. It would delay conditional writes to its
-    // key, so it uses a key that no other client has.
-    const [random] = crypto.getRandomValues(new Uint32Array(1));
-    const path = paths.key(bucket, `console-permission-check-${random}`);
-    return isAllowed(send(`${path}?reservation=1&timeout=1s`, { signal }));
-  };
-  return useLoaded(check, [bucket]).data;
-}
+export const mayRead = (credential: Credential, bucket: string) =>
+  allows(credential, ["read", "write"], bucket);
+
+export const mayWrite = (credential: Credential, bucket: string) =>
+  allows(credential, ["write"], bucket);
+
+export const mayListBuckets = (credential: Credential) =>
+  credential.buckets.length === 0 && hasAnyRole(credential, ["buckets", "operator"]);
+
+export const mayUseKeysPage = (credential: Credential) =>
+  mayListBuckets(credential) || hasAnyRole(credential, ["read", "write"]);

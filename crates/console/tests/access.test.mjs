@@ -68,19 +68,32 @@ test("a token in curly quotes is reported as invalid", async () => {
 
 const pageNames = (page) => page.getByRole("navigation").getByRole("link").allTextContents();
 
-test("a reader of one bucket signs in without errors, and opens the bucket by name", async () => {
+test("a reader of one bucket signs in without errors, and sees its buckets", async () => {
   const page = await open(machine.url);
   await signIn(page, reader);
-  await page.getByText(/cannot list buckets|does not have the role 'buckets'/).waitFor();
+  await page.getByText(/^Token “reader” is limited to/).waitFor();
   assert.deepEqual(await page.locator(".error, .is-bad").allTextContents(), []);
   assert.deepEqual(await pageNames(page), ["Keys"]);
 
-  await page.getByLabel("Search or open a bucket").fill("news");
-  await page.keyboard.press("Enter");
+  await page.getByRole("link", { name: "news", exact: true }).click();
   await page.getByRole("link", { name: "headline" }).click();
   await page.getByText("queried the replicas").waitFor();
   assert.deepEqual(await page.locator(".error, .is-bad").allTextContents(), []);
   await assertAccessible(page);
+});
+
+test("a token for a prefix opens only matching buckets, by name", async () => {
+  const page = await open(machine.url);
+  await signIn(page, await createToken("prefix", "--role", "read", "--bucket", "pay*"));
+  await page.getByText("Token “prefix” is limited to pay*.").waitFor();
+  const search = page.getByLabel("Search or open a bucket");
+  await search.fill("payroll");
+  await search.press("Enter");
+  await page.getByRole("link", { name: "ada" }).waitFor();
+  await search.fill("news");
+  await search.press("Enter");
+  await page.getByText("This token cannot read the keys of news.").waitFor();
+  assert.deepEqual(await page.locator(".error, .is-bad").allTextContents(), []);
 });
 
 test("the address for administrators offers no keys", async () => {
