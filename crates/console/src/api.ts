@@ -245,6 +245,7 @@ export const paths = {
   bucket: (bucket: string) => `/v1/buckets/${part(bucket)}`,
   keys: (bucket: string) => `/v1/buckets/${part(bucket)}/keys`,
   key: (bucket: string, key: string) => `/v1/buckets/${part(bucket)}/keys/${part(key)}`,
+  crdt: (bucket: string, key: string) => `/v1/buckets/${part(bucket)}/crdt/${part(key)}`,
   ttl: (bucket: string, key: string) => `/v1/buckets/${part(bucket)}/ttl/${part(key)}`,
 };
 

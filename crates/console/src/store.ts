@@ -228,6 +228,18 @@ export async function change(bucket: string, key: string, operation: object) {
   check(await batch({ op: "change", bucket, key, ...operation }));
 }
 
+/** Whether `runRedis` can address a key. A batch cannot contain Redis commands. */
+export const canRunRedis = (key: string) => !isDotSegment(key);
+
+/** Runs a Redis command, given without its key. Fails rather than recreate an expired key. */
+export async function runRedis(bucket: string, key: string, command: string[]) {
+  await send(paths.crdt(bucket, key), {
+    method: "POST",
+    headers: { "content-type": "application/json", "if-match": "*" },
+    body: JSON.stringify({ redis: command }),
+  });
+}
+
 /** Whether `setTtl` can address a key. A batch has no operation that sets only the TTL. */
 export const canSetTtl = (key: string) => !isDotSegment(key);
 

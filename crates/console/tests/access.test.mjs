@@ -120,6 +120,27 @@ test("a reader is offered no way to write", async () => {
   assert.equal(await page.getByRole("link", { name: "New key" }).count(), 0);
 });
 
+test("only a writer can edit a Redis value with a token for its bucket", async () => {
+  await machine.run("bucket", "create", "redis-0", "--kind", "redis");
+  const editor = await createToken("editor", "--role", "write", "--bucket", "redis-0");
+  const viewer = await createToken("viewer", "--role", "read", "--bucket", "redis-0");
+  const page = await open(`${machine.url}/#/keys/redis-0/tags`);
+  const response = await page.request.post(`${machine.url}/v1/buckets/redis-0/crdt/tags`, {
+    headers: { authorization: `Bearer ${editor}` },
+    data: { redis: ["SADD", "sea", "sun"] },
+  });
+  assert.equal(response.status(), 204);
+  await signIn(page, editor);
+  await submit(button(page, "Remove sun"));
+
+  const readOnly = await open(`${machine.url}/#/keys/redis-0/tags`);
+  await signIn(readOnly, viewer);
+  await readOnly.getByText("A set with 1 element.").waitFor();
+  await readOnly.getByText("queried the replicas").waitFor();
+  const controls = readOnly.locator(".key").locator("button, input, textarea");
+  assert.deepEqual(await controls.allTextContents(), ["Refresh"]);
+});
+
 test("a writer of one bucket saves, and keeps unsaved text after a revocation", async () => {
   const token = await createToken("temporary", "--role", "write", "--bucket", "payroll");
   const page = await open(`${machine.url}/#/keys/payroll/ada`);

@@ -452,10 +452,10 @@ test("values of Redis clients are shown by their type, with their expiry times",
     };
     assert.equal(await shown("text", ".key pre"), 'say "hi"\n<b>|Expires in 1 h');
     assert.match(await shown("bytes", ".key pre"), /^0000 +ff 00 41 +··A$/);
-    assert.equal(await shown("ranks", ".items td"), "last|-inf|amy|9|bob|9|ada|10|top|inf");
-    assert.equal(await shown("recent", ".items td"), "0|b|1|a|2|b|Expires in 2 d");
-    assert.equal(await shown("person", ".items td"), "name|Ada");
-    assert.equal(await shown("many", ".items caption"), "A set with 1,500 elements. Showing the first 1,000.");
+    assert.equal(await shown("ranks", ".items td:not(.actions)"), "last|-inf|amy|9|bob|9|ada|10|top|inf");
+    assert.equal(await shown("recent", ".items td:not(.actions)"), "0|b|1|a|2|b|Expires in 2 d");
+    assert.equal(await shown("person", ".items td:not(.actions)"), "name|Ada");
+    assert.equal(await shown("many", ".items caption"), "A set with 1,500 elements.");
 
     const page = await open("keys/redis-0/person", {}, dev.urls[0]);
     await page.getByLabel("TTL").fill("150m");

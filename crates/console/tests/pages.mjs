@@ -26,7 +26,8 @@ export const field = (scope, label) => scope.getByLabel(label, { exact: true });
 export async function submit(control) {
   const page = control.page();
   const isWrite = (request) =>
-    request.method() === "PUT" || /"op":"(put|change|delete)"/.test(request.postData() ?? "");
+    request.method() === "PUT" ||
+    /"op":"(put|change|delete)"|^\{"redis":/.test(request.postData() ?? "");
   const response = page.waitForResponse((response) => isWrite(response.request()));
   await control.click();
   await response;

@@ -1,70 +1,195 @@
-// The value of a Redis client.
+// A Redis value. Each edit is one command, which changes one item and keeps the TTL.
 
-import { fromHex } from "../hex";
-import type { Content } from "../store";
-import { encode } from "../text";
+import { useMemo, useState } from "preact/hooks";
+import { InputError } from "../api";
+import { withOtherEnds } from "../text";
+import { confirmLeaving, useUnsavedGuard } from "../unsaved";
 import { count } from "../words";
-import { Preview } from "./preview";
-
-/** It has exactly one member. Scores are texts, because JSON has no infinity. */
-export interface RedisValue {
-  string?: string;
-  hash?: Record<string, string>;
-  set?: string[];
-  list?: string[];
-  zset?: Record<string, string>;
-}
+import { useFilter } from "./filter";
+import { InlineForm } from "./inline-form";
+import { RedisString } from "./redis-string";
+import {
+  type Assignment,
+  type Collection,
+  type Item,
+  type RedisValue,
+  type Run,
+  collectionOf,
+  displayText,
+} from "./redis-value";
 
 /** A value may have so many items that a browser needs minutes to draw them. */
-const ITEMS_SHOWN = 1000;
+const VISIBLE_MAX = 1000;
 
-/** The bytes that a text stands for. Bytes that are not text are `\x` and hexadecimal digits. */
-function bytesOf(text: string): Content["data"] {
-  return text.startsWith("\\x") ? fromHex(text.slice(2)) : encode(text);
+interface RedisProps {
+  name: string;
+  value: RedisValue;
+  /** `undefined` if the user cannot edit the value. */
+  run: Run | undefined;
+  isBusy: boolean;
 }
 
-/** The name of the type, the name of an item, the headings, and a row for each item. */
-function tableOf({ hash, set, list, zset }: RedisValue): [string, string, string[], string[][]] {
-  if (hash) return ["hash", "field", ["Field", "Value"], Object.entries(hash)];
-  if (list)
-    return ["list", "element", ["Index", "Element"], list.map((text, at) => [String(at), text])];
-  if (!zset) return ["set", "element", ["Element"], (set ?? []).map((text) => [text])];
-  const number = (score: string) => Number(score.replace("inf", "Infinity"));
-  const rows = Object.entries(zset).sort(
-    ([a, x], [b, y]) => number(x) - number(y) || (a < b ? -1 : 1),
-  );
-  return ["sorted set", "member", ["Member", "Score"], rows];
-}
-
-export function Redis({ name, value }: { name: string; value: RedisValue }) {
+export function Redis({ name, value, run, isBusy }: RedisProps) {
+  const collection = useMemo(() => collectionOf(value), [value]);
   if (value.string !== undefined) {
-    return <Preview name={name} content={{ type: "", data: bytesOf(value.string) }} />;
+    return <RedisString name={name} text={value.string} run={run} isBusy={isBusy} />;
   }
-  const [type, item, headings, rows] = tableOf(value);
+  return <Items key={collection.type} collection={collection} run={run} isBusy={isBusy} />;
+}
+
+function Items(props: Pick<RedisProps, "run" | "isBusy"> & { collection: Collection }) {
+  const { collection, run, isBusy } = props;
+  const { type, noun, headings, items, assignment } = collection;
+  // The item as it was when the edit began.
+  const [edited, setEdited] = useState<Item>();
+  const names = items.map((item) => item.name);
+  const { visible, searchField } = useFilter(names, VISIBLE_MAX, `Search ${noun}s`);
+  const visibleNames = new Set(visible);
+  const rows = items.filter((item) => visibleNames.has(item.name)).slice(0, VISIBLE_MAX);
+
+  const edit = (item: Item) => {
+    if (item.name !== edited?.name && (!edited || confirmLeaving())) setEdited(item);
+  };
+  const actions = (item: Item, run: Run) => {
+    const { removal } = item;
+    const label = type === "list" ? `element ${item.cells[0]}` : item.name;
+    return (
+      <td class="actions">
+        {assignment && (
+          <button type="button" aria-label={`Edit ${label}`} onClick={() => edit(item)}>
+            Edit
+          </button>
+        )}{" "}
+        {removal && (
+          <button
+            type="button"
+            aria-label={`Remove ${label}`}
+            disabled={isBusy}
+            onClick={() => void run(removal)}
+          >
+            ×
+          </button>
+        )}
+      </td>
+    );
+  };
   return (
-    <div class="items" tabIndex={0} role="region" aria-label={`Redis ${type}`}>
-      <table>
-        <caption>
-          A {type} with {count(rows.length, item)}.
-          {rows.length > ITEMS_SHOWN && ` Showing the first ${ITEMS_SHOWN.toLocaleString("en")}.`}
-        </caption>
-        <thead>
-          <tr>
-            {headings.map((heading) => (
-              <th scope="col">{heading}</th>
-            ))}
-          </tr>
-        </thead>
-        <tbody>
-          {rows.slice(0, ITEMS_SHOWN).map((row) => (
+    <>
+      {searchField}
+      <div class="items" tabIndex={0} role="region" aria-label={`Redis ${type}`}>
+        <table>
+          <caption>
+            A {type} with {count(items.length, noun)}.
+          </caption>
+          <thead>
             <tr>
-              {row.map((text) => (
-                <td>{text === "\\x" ? "" : text}</td>
+              {headings.map((heading) => (
+                <th scope="col">{heading}</th>
               ))}
+              {run && <th scope="col">Actions</th>}
             </tr>
-          ))}
-        </tbody>
-      </table>
-    </div>
+          </thead>
+          <tbody>
+            {rows.map((item) => (
+              <tr key={item.cells[0]}>
+                {item.cells.map((text) => (
+                  <td>{displayText(text)}</td>
+                ))}
+                {run && actions(item, run)}
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+      {run && assignment && edited && (
+        <ItemEditor
+          key={edited.name}
+          item={edited}
+          isOutdated={
+            !isBusy && items.find((item) => item.name === edited.name)?.value !== edited.value
+          }
+          assignment={assignment}
+          run={run}
+          close={() => setEdited(undefined)}
+        />
+      )}
+      {run && <NewItem collection={collection} run={run} />}
+    </>
+  );
+}
+
+interface ItemEditorProps {
+  item: Item;
+  isOutdated: boolean;
+  assignment: Assignment;
+  run: Run;
+  close: () => void;
+}
+
+function ItemEditor({ item, isOutdated, assignment, run, close }: ItemEditorProps) {
+  const { shown, stored } = withOtherEnds(displayText(item.value ?? ""));
+  const label = `${assignment.label} of ${item.name}`;
+  const save = async (text: string) => {
+    const succeeded = await run(assignment.command(item.name, stored(text)));
+    if (succeeded) close();
+    return succeeded;
+  };
+  return (
+    <>
+      <p role="status">
+        Editing {item.name}.
+        {isOutdated && " It was modified while you were editing. Saving overwrites that change."}
+      </p>
+      <InlineForm label={label} placeholder="" submitLabel="Save" stored={shown} onSubmit={save}>
+        <button type="button" onClick={close}>
+          Cancel
+        </button>
+      </InlineForm>
+    </>
+  );
+}
+
+function NewItem({ collection, run }: { collection: Collection; run: Run }) {
+  const { type, noun, items, assignment } = collection;
+  const [value, setValue] = useState("");
+  const [push, setPush] = useState("RPUSH");
+  useUnsavedGuard(value !== "");
+  const label = `New ${noun}`;
+
+  const add = async (name: string) => {
+    if (!assignment) return run([type === "list" ? push : "SADD", name]);
+    if (items.some((item) => item.name === name)) {
+      throw new InputError(`The ${noun} “${name}” already exists; edit it instead.`);
+    }
+    const succeeded = await run(assignment.command(name, value));
+    if (succeeded) setValue((current) => (current === value ? "" : current));
+    return succeeded;
+  };
+  return (
+    <>
+      <InlineForm label={label} placeholder={label} submitLabel="Add" onSubmit={add}>
+        {assignment && (
+          <input
+            aria-label={`${assignment.label} of the new ${noun}`}
+            placeholder={assignment.label}
+            value={value}
+            onInput={(event) => setValue(event.currentTarget.value)}
+          />
+        )}
+        {type === "list" && (
+          <select
+            aria-label="Position"
+            value={push}
+            onChange={(event) => setPush(event.currentTarget.value)}
+          >
+            <option value="RPUSH">At the end</option>
+            <option value="LPUSH">At the start</option>
+          </select>
+        )}
+      </InlineForm>
+      <p class="muted">
+        Write binary data as <code>\x</code> and hex digits.
+      </p>
+    </>
   );
 }

@@ -4,7 +4,17 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import { isTransient } from "../api";
 import { type Action, useAction, useIsVisible } from "../hooks";
 import { useLoaded } from "../polling";
-import { type Edit, type Found, change, follow, put, read, remove, setTtl } from "../store";
+import {
+  type Edit,
+  type Found,
+  change,
+  follow,
+  put,
+  read,
+  remove,
+  runRedis,
+  setTtl,
+} from "../store";
 
 /** The methods that write return whether they succeeded. `action` has the error otherwise. */
 export interface OpenKey {
@@ -25,6 +35,7 @@ export interface OpenKey {
   endEdit: () => void;
   put: (edit: Edit) => Promise<boolean>;
   change: (operation: object) => Promise<boolean>;
+  runRedis: (command: string[]) => Promise<boolean>;
   setTtl: (ttl: string) => Promise<boolean>;
   remove: () => Promise<boolean>;
 }
@@ -83,6 +94,7 @@ export function useOpenKey(bucket: string, name: string, onWrite: () => void): O
     endEdit,
     put: (edit) => write((seen) => put(bucket, name, seen, edit)),
     change: (operation) => write(() => change(bucket, name, operation)),
+    runRedis: (command) => write(() => runRedis(bucket, name, command)),
     setTtl: (ttl) => write(() => setTtl(bucket, name, ttl)),
     remove: () => write((seen) => remove(bucket, name, seen)),
   };

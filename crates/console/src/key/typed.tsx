@@ -1,12 +1,13 @@
 // A counter, set, map or Redis value, with its TTL.
 
-import { canSetTtl } from "../store";
+import { canRunRedis, canSetTtl } from "../store";
 import { Counter } from "./counter";
 import { InlineForm } from "./inline-form";
 import { MapFields, type MapValue } from "./map";
 import type { ValueProps } from "./plain";
 import { Expiry } from "./properties";
-import { Redis, type RedisValue } from "./redis";
+import { Redis } from "./redis";
+import type { RedisValue } from "./redis-value";
 import { SetElements } from "./set";
 
 export function TypedValue({ name, found, openKey, canWrite }: ValueProps) {
@@ -20,9 +21,13 @@ export function TypedValue({ name, found, openKey, canWrite }: ValueProps) {
       {kind === "counter" && <Counter value={typed ?? 0} {...controls} />}
       {kind === "set" && <SetElements elements={(typed ?? []) as string[]} {...controls} />}
       {kind === "map" && <MapFields fields={(typed ?? {}) as MapValue} {...controls} />}
-      {kind === "redis" && exists && <Redis name={name} value={typed as RedisValue} />}
-      {kind === "redis" && canWrite && (
-        <p class="muted">Only Redis clients can change the contents of a Redis key.</p>
+      {kind === "redis" && exists && (
+        <Redis
+          name={name}
+          value={typed as RedisValue}
+          run={canWrite && canRunRedis(name) ? openKey.runRedis : undefined}
+          isBusy={openKey.action.isBusy}
+        />
       )}
       {exists && (
         <p class="muted">
