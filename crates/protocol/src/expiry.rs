@@ -99,6 +99,14 @@ pub fn format_ttl(ms: u64) -> String {
     format_duration(Duration::from_millis(ms))
 }
 
+/// Returns the latest of several expiry times, where `None` means never.
+#[must_use]
+pub fn last_expiry(expiries: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
+    expiries
+        .into_iter()
+        .try_fold(0, |last, expiry| Some(last.max(expiry?)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::bucket::BucketKind;
+use crate::expiry::last_expiry;
 use crate::ids::BucketId;
 use crate::options::Options;
 use crate::value::LiveValue;
@@ -121,6 +122,18 @@ impl KeyContent {
         }
     }
 
+    /// When the key expires with all its siblings, in milliseconds since the Unix epoch. `None` if
+    /// any of them does not expire.
+    #[must_use]
+    pub fn expires_ms(&self) -> Option<u64> {
+        match self {
+            KeyContent::Values { siblings, .. } => {
+                last_expiry(siblings.iter().map(|s| s.expires_ms))
+            }
+            KeyContent::Crdt(crdt) => crdt.expires_ms,
+        }
+    }
+
     /// The approximate size, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -158,7 +171,8 @@ pub struct ScanRequest {
     pub reverse: bool,
     /// The approximate number of keys to return.
     pub limit: u32,
-    /// The scan ends early once its keys and records have about this size, in bytes.
+    /// The scan ends early once its keys and their records have about this size, in bytes, even if
+    /// it returns no records. [`ScanRequest::KEYS_ONLY`] for a listing without values.
     pub bytes_max: u32,
     /// Whether to return the records.
     pub records: bool,
@@ -173,6 +187,11 @@ pub struct ScanRequest {
     /// Whether a replica that may have lost acknowledged writes must reject the scan, as for
     /// [`ReadRequest::strict`](crate::ReadRequest::strict).
     pub strict: bool,
+}
+
+impl ScanRequest {
+    /// The value of `bytes_max` with which records count only if they are returned.
+    pub const KEYS_ONLY: u32 = u32::MAX;
 }
 
 /// The reply to a [`ScanRequest`].

@@ -288,7 +288,11 @@ impl Coordinator {
                 to: range.to,
                 reverse: range.reverse,
                 limit: list.scan_limit(),
-                bytes_max: list.query.bytes_max as u32,
+                bytes_max: if list.query.list.values {
+                    list.query.bytes_max as u32
+                } else {
+                    ScanRequest::KEYS_ONLY
+                },
                 records: node_scan.records,
                 listed: node_scan.listed.clone(),
                 superseded: SupersededGenerations::parse_name(&list.query.list.bucket).is_some(),
@@ -455,6 +459,7 @@ impl Coordinator {
             scan,
             cx.layouts.partitions(),
             grouping.cloned().unwrap_or_default(),
+            cx.layouts.is_at_level_2(),
         )
     }
 }

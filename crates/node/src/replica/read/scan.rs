@@ -40,9 +40,8 @@ use crate::replica::rows::{
 };
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
 
-/// The maximum size of a scan's entries, in bytes. A multi-partition scan that exceeds it drops the
-/// second half of its entries, and moves its horizon to the last remaining one. A page of very long
-/// keys can therefore be shorter than requested.
+/// The limit on the size of a scan's entries, in bytes. The last entry may exceed it. A page of very
+/// long keys can therefore be shorter than requested.
 const BYTES_MAX: usize = LIST_VALUE_BYTES_MAX;
 
 /// A scan becomes background work when its entries have this size, in bytes.
@@ -187,15 +186,18 @@ pub(crate) struct ScanJob {
     is_backup: bool,
     /// Whether each partition needs a point-in-time view, because an atomic batch may change it.
     is_atomic: bool,
-    /// The size at which a scan of a single partition ends, in bytes.
+    /// The size of the entries at which the page ends, in bytes.
     bytes_max: usize,
+    /// Whether an entry's size includes its record even if that is not returned. The page of a
+    /// listing with values ends there on another replica, so reading further would be wasted.
+    counts_records: bool,
     share: PartitionBudget,
     /// The partitions that are still to be read, in reverse order: the next one is last.
     rest: Vec<Partition>,
     /// The position in the partition that is being read.
     reading: Option<Cursor>,
     /// The entries found so far. Those beyond `horizon` are dropped before the reply.
-    found: Vec<ScanEntry>,
+    found: Vec<FoundEntry>,
     bytes: usize,
     /// The number of entries read so far, including dropped ones.
     keys_read: usize,
@@ -207,6 +209,13 @@ pub(crate) struct ScanJob {
     /// How many partitions to prefetch for the next time slice: twice as many as the last slice
     /// started, because a slice covers only a few partitions if their records are large.
     to_prefetch: usize,
+}
+
+#[derive(Debug)]
+struct FoundEntry {
+    entry: ScanEntry,
+    /// The size that counts towards the scan's limit.
+    bytes: usize,
 }
 
 /// How much to read from one partition.
@@ -287,6 +296,7 @@ impl ScanJob {
         scan: &ScanRequest,
         partition_count: u16,
         grouping: KeyGrouping,
+        is_at_level_2: bool,
     ) -> Result<Self, Rejection> {
         let has_valid_length = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
         if scan.limit == 0
@@ -324,6 +334,9 @@ impl ScanJob {
             is_backup: is_single && scan.records && scan.to.is_none() && scan.listed.is_empty(),
             is_atomic: is_single || grouping.separator().is_some(),
             bytes_max: (scan.bytes_max as usize).min(BYTES_MAX),
+            // At level 1, the coordinator may not mark a listing without values.
+            counts_records: scan.records
+                || (is_at_level_2 && scan.bytes_max != ScanRequest::KEYS_ONLY),
             share: PartitionBudget {
                 keys,
                 records: if is_single {
@@ -562,7 +575,7 @@ impl ScanJob {
             let is_full = self.is_single && self.bytes >= self.bytes_max;
             if cursor.left.consume(key, is_listed, weight) || is_full {
                 reason = Some(StopReason::Truncate);
-            } else if *units == 0 || self.bytes > BYTES_MAX {
+            } else if *units == 0 || self.is_overfull() {
                 reason = Some(StopReason::Pause);
             }
             let Some(reason) = reason else {
@@ -586,9 +599,9 @@ impl ScanJob {
             None => range.clone(),
         };
         self.add_requested_records(storage, &bucket, &scanned, &mut entries)?;
-        for entry in &entries {
+        for found in &entries {
             // Detect corruption before sending the record.
-            decode(&entry.record)?;
+            decode(&found.entry.record)?;
         }
         self.found.extend(entries);
         found_empty.extend(run.end(&scanned, None));
@@ -613,32 +626,39 @@ impl ScanJob {
                 false
             }
         };
-        if self.bytes > BYTES_MAX && !self.is_single {
-            self.truncate_entries(self.found.len().div_ceil(2));
-        } else if cursor.left.last_group.is_some() && self.found.len() > 2 * self.limit {
-            self.truncate_entries(self.limit);
+        let has_long_groups = cursor.left.last_group.is_some() && self.found.len() > 2 * self.limit;
+        if self.is_overfull() || has_long_groups {
+            self.truncate_entries();
         }
         Ok(is_paused)
     }
 
+    /// Whether a multi-partition scan should move its horizon to the end of the page, so that it
+    /// reads less of the remaining partitions. The margin amortizes the sorting.
+    fn is_overfull(&self) -> bool {
+        !self.is_single && self.bytes > self.bytes_max + self.bytes_max / 4
+    }
+
     /// Builds a key's entry, and counts it towards the reply's limits.
-    fn make_entry(&mut self, key: &[u8], digest: Digest, record: &[u8]) -> ScanEntry {
+    fn make_entry(&mut self, key: &[u8], digest: Digest, record: &[u8]) -> FoundEntry {
+        let bytes = entry_bytes(key, if self.counts_records { record } else { &[] });
         let record = if self.records {
             Bytes::copy_from_slice(record)
         } else {
             Bytes::new()
         };
         self.listed.remove(key);
-        self.bytes += entry_bytes(key, &record);
+        self.bytes += bytes;
         self.keys_read += 1;
         if self.keys_read > EXTENDED_PAGES_MAX * self.limit {
             self.share.extension = 0;
         }
-        ScanEntry {
+        let entry = ScanEntry {
             key: Bytes::copy_from_slice(key),
             digest: digest_prefix(digest),
             record,
-        }
+        };
+        FoundEntry { entry, bytes }
     }
 
     /// Appends the records of `listed` keys that have no visible value to `entries`. `scanned` is
@@ -648,49 +668,56 @@ impl ScanJob {
         storage: &dyn Storage,
         bucket: &BucketRecordRange,
         scanned: &KeyRange,
-        entries: &mut Vec<ScanEntry>,
+        entries: &mut Vec<FoundEntry>,
     ) -> Result<(), Rejection> {
         for key in self.listed.iter().filter(|key| scanned.contains(key)) {
             if let Some(record) = bucket.get(storage, key)? {
-                self.bytes += entry_bytes(key, &record);
-                entries.push(ScanEntry {
+                let bytes = entry_bytes(key, &record);
+                self.bytes += bytes;
+                let entry = ScanEntry {
                     key: key.clone(),
                     digest: NO_VALUE,
                     record,
-                });
+                };
+                entries.push(FoundEntry { entry, bytes });
             }
         }
         Ok(())
     }
 
-    /// Drops the entries beyond the horizon, and keeps at most `count_max` of the others.
-    fn truncate_entries(&mut self, count_max: usize) {
+    /// Drops the entries beyond the horizon, and those beyond the limits of the page.
+    fn truncate_entries(&mut self) {
         let range = &self.range;
         if !self.is_single || !self.listed.is_empty() {
             self.found
-                .sort_unstable_by(|a, b| range.order(&a.key, &b.key));
+                .sort_unstable_by(|a, b| range.order(&a.entry.key, &b.entry.key));
         }
         if let Some(horizon) = &self.horizon {
             let within = self
                 .found
-                .partition_point(|entry| range.order(&entry.key, horizon).is_le());
+                .partition_point(|found| range.order(&found.entry.key, horizon).is_le());
             self.found.truncate(within);
         }
-        if self.found.len() > count_max {
-            self.found.truncate(count_max);
-            self.horizon = self.found.last().map(|e| e.key.clone());
+        self.bytes = 0;
+        let mut count = 0;
+        for found in self.found.iter().take(self.limit) {
+            self.bytes += found.bytes;
+            count += 1;
+            // A single partition was read in order, and only up to the limit.
+            if self.bytes >= self.bytes_max && !self.is_single {
+                break;
+            }
         }
-        self.bytes = self
-            .found
-            .iter()
-            .map(|e| entry_bytes(&e.key, &e.record))
-            .sum();
+        if count < self.found.len() {
+            self.found.truncate(count);
+            self.horizon = self.found.last().map(|found| found.entry.key.clone());
+        }
     }
 
     fn finish(&mut self) -> ScanPage {
-        self.truncate_entries(self.limit);
+        self.truncate_entries();
         ScanPage {
-            entries: std::mem::take(&mut self.found),
+            entries: self.found.drain(..).map(|found| found.entry).collect(),
             upto: self.horizon.take(),
         }
     }
