@@ -19,8 +19,8 @@ use crate::time::Time;
 
 /// The maximum number of queued on-demand repairs. Further requests are rejected.
 const DEMANDS_MAX: usize = 64;
-/// The maximum number of exchanges per peer in one repair. Writes continue meanwhile, so every
-/// attempt may find a difference.
+/// The maximum number of completed exchanges per peer in one repair, and also of interrupted ones.
+/// Writes continue meanwhile, so every exchange may find a difference.
 const ATTEMPTS_MAX: u32 = 3;
 /// The delay before retrying an interrupted exchange.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -35,7 +35,8 @@ pub(crate) struct OnDemandRepair {
     /// The peers whose exchange has completed. They have all the data that this replica had at that
     /// time.
     done: Vec<NodeId>,
-    attempts: SmallMap<NodeId, u32>,
+    completions: SmallMap<NodeId, u32>,
+    interruptions: SmallMap<NodeId, u32>,
     /// The earliest start time of this repair's next exchange.
     next_at: Time,
     total: RepairSummary,
@@ -49,11 +50,18 @@ impl OnDemandRepair {
         let Some(node) = self.left.front().copied() else {
             return;
         };
-        let attempts = self.attempts.entry(node).or_default();
-        *attempts += 1;
+        // An interrupted exchange may have brought new data too.
+        if learned {
+            let completions = &self.completions;
+            let again = self.done.drain(..);
+            self.left
+                .extend(again.filter(|node| completions[node] < ATTEMPTS_MAX));
+        }
         if was_aborted {
             self.next_at = now.after(RETRY_DELAY);
-            if *attempts >= ATTEMPTS_MAX {
+            let interruptions = self.interruptions.entry(node).or_default();
+            *interruptions += 1;
+            if *interruptions >= ATTEMPTS_MAX {
                 self.left.pop_front();
                 self.total.unfinished.push(format!(
                     "repair of partition {} with {peer} was interrupted {ATTEMPTS_MAX} times",
@@ -63,12 +71,7 @@ impl OnDemandRepair {
             return;
         }
         self.left.pop_front();
-        if learned {
-            let attempts = &self.attempts;
-            let again = self.done.drain(..);
-            self.left
-                .extend(again.filter(|node| attempts[node] < ATTEMPTS_MAX));
-        }
+        *self.completions.entry(node).or_default() += 1;
         self.done.push(node);
     }
 }
@@ -91,7 +94,8 @@ impl AntiEntropy {
             waiter,
             left: others.filter(|n| *n != cx.config.me).collect(),
             done: Vec::new(),
-            attempts: SmallMap::new(),
+            completions: SmallMap::new(),
+            interruptions: SmallMap::new(),
             next_at: cx.now,
             total: RepairSummary::default(),
         });
@@ -209,5 +213,49 @@ impl AntiEntropy {
         if cx.peers.get(&peer).is_some_and(|p| p.up_since <= began) {
             self.reconnected.on_exchange_completed((vnode, peer));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::RequestId;
+    use quorate_ring::{Keyspace, Partition};
+
+    use super::*;
+
+    const FIRST: NodeId = NodeId(1);
+    const SECOND: NodeId = NodeId(2);
+
+    /// Returns the peers that are left after exchanges, each given as (interrupted, learned).
+    fn peers_left_after(exchanges: &[(bool, bool)]) -> Vec<NodeId> {
+        let mut repair = OnDemandRepair {
+            vnode: VnodeId {
+                partition: Partition(0),
+                keyspace: Keyspace::new(3, None).unwrap().id(),
+            },
+            waiter: Waiter::Local(RequestId(1)),
+            left: [FIRST, SECOND].into(),
+            done: Vec::new(),
+            completions: SmallMap::new(),
+            interruptions: SmallMap::new(),
+            next_at: Time::default(),
+            total: RepairSummary::default(),
+        };
+        for &(is_interrupted, learned) in exchanges {
+            let cost = RepairSummary {
+                aborted: is_interrupted.into(),
+                ..RepairSummary::default()
+            };
+            repair.record_exchange(Time::default(), cost, learned, "peer");
+        }
+        repair.left.into()
+    }
+
+    #[test]
+    fn interruptions_do_not_keep_new_data_from_a_peer() {
+        let interrupted_first = [(true, false), (true, false), (false, false), (false, true)];
+        assert_eq!(peers_left_after(&interrupted_first), [FIRST]);
+        let interrupted_second = [(false, false), (true, true), (false, false)];
+        assert_eq!(peers_left_after(&interrupted_second), [FIRST]);
     }
 }

@@ -37,7 +37,8 @@ impl Coordinator {
             awaited: SmallMap::new(),
             result: RepairSummary::default(),
         };
-        for placement in cx.buckets.placements() {
+        // Skip keyspaces without buckets, because a node forgets them when it restarts.
+        for placement in cx.buckets.placements_in_use() {
             let replicas = placement.readers(partition);
             if replicas.len() < 2 {
                 continue;
