@@ -73,7 +73,7 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
         Request::Status | Request::Layouts | Request::Top(_) => {
             return vec![RequiredPermission::cluster_wide(&[Role::Metrics])];
         }
-        Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) => {
+        Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) | Request::Erase(_) => {
             return vec![RequiredPermission::cluster_wide(&[Role::Operator])];
         }
     };

@@ -19,6 +19,7 @@ mod codec;
 mod consensus;
 mod coverage;
 mod duration;
+mod erasure;
 mod error_details;
 mod expiry;
 mod explanation;
@@ -87,12 +88,13 @@ pub use coverage::{KeyspaceCoverage, last_region_message};
 pub use duration::{
     DurationError, format_duration, format_seconds, parse_duration, parse_duration_with_units,
 };
+pub use erasure::{ErasureProgress, ErasureRequest, ErasureState, ErasureStep};
 pub use error_details::{
     BlockedChange, BucketMismatch, BucketRequirement, ChangeBlocker, MissingBucketCause,
     MissingResource, with_hint,
 };
 pub use expiry::{
-    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, format_ttl,
+    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, format_ttl, last_expiry,
 };
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,

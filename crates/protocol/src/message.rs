@@ -421,6 +421,7 @@ messages! {
     33 (id, header) => Message::Request(id, header, Request::Revocations);
     34 (id, header, revoked) => Message::Request(id, header, Request::Revoke(revoked));
     35 (id, header, top) => Message::Request(id, header, Request::Top(top));
+    36 (id, header, erase) => Message::Request(id, header, Request::Erase(erase));
 
     // Kinds 13 and 14 are certificate messages: see the `kind` module.
     15 (id, response) => Message::Response(id, response);

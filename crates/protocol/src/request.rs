@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::bucket::{BucketAction, BucketRequest};
+use crate::erasure::ErasureRequest;
 use crate::layouts::ApplyLayoutRequest;
 use crate::listing::ListRequest;
 use crate::notify::NotifyRequest;
@@ -76,6 +77,8 @@ pub enum Request {
     /// Sample the requests of this node's clients. Handled by the I/O driver. Sent only to nodes
     /// that report [`can_sample`](crate::DescribeResponse::can_sample).
     Top(TopRequest),
+    /// Start or poll a step of an erasure on this node.
+    Erase(ErasureRequest),
 }
 
 /// Reads a key.
@@ -157,6 +160,7 @@ impl Request {
             Request::Revocations => "revocations",
             Request::Revoke(_) => "revoke",
             Request::Top(_) => "top",
+            Request::Erase(_) => "erase",
         }
     }
 
@@ -174,6 +178,7 @@ impl Request {
             | Request::Revocations
             | Request::Revoke(_)
             | Request::Top(_)
+            | Request::Erase(_)
             | Request::List(_)
             | Request::Buckets
             | Request::Status

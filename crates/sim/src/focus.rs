@@ -69,6 +69,8 @@ pub enum TargetScenario {
     MissedFirstTtls,
     /// One region deletes values or lets them expire, and another adds to them (rules R7 and R16).
     Survivors,
+    /// An operator erases values that were deleted during a partition.
+    Erasure,
     /// Counters stay busy while a node is cut off for 50 hours (rule R7).
     Weekend,
     /// Nodes restart cleanly under load, and one starts twice from the same disk (rule R1).
@@ -132,6 +134,7 @@ impl TargetScenario {
             | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
             | TargetScenario::Survivors
+            | TargetScenario::Erasure
             | TargetScenario::Weekend
             | TargetScenario::Successions
             | TargetScenario::MissedFirstTtls => FaultModel::none(),
@@ -211,6 +214,7 @@ impl TargetScenario {
             | TargetScenario::ClosedBuckets
             | TargetScenario::Duplicates
             | TargetScenario::Survivors
+            | TargetScenario::Erasure
             | TargetScenario::Weekend
             | TargetScenario::Successions
             | TargetScenario::MissedFirstTtls
@@ -231,6 +235,7 @@ impl TargetScenario {
             TargetScenario::Duplicates
                 | TargetScenario::MissedFirstTtls
                 | TargetScenario::Survivors
+                | TargetScenario::Erasure
                 | TargetScenario::Weekend
                 | TargetScenario::Successions
         )

@@ -29,6 +29,7 @@ pub(super) fn is_administrative(request: &Request) -> bool {
         Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) | Request::Revoke(_) => {
             true
         }
+        Request::Erase(erase) => erase.restart,
         Request::Get(_)
         | Request::List(_)
         | Request::Notify(_)
@@ -101,6 +102,9 @@ impl Operation {
             }
             Request::Repair(repair) => {
                 Self::new("partition.repair").with_resource(repair.partition)
+            }
+            Request::Erase(erase) => {
+                Self::new("node.erase").with_detail(json!({ "step": erase.step }))
             }
             Request::Apply(layout) => Self::from_layout(layout),
             Request::SetThrottle(rate) => {

@@ -163,6 +163,7 @@ impl Coordinator {
             | Request::Revocations
             | Request::Revoke(_)
             | Request::Top(_)
+            | Request::Erase(_)
             | Request::Notify(_)
             | Request::Status
             | Request::Apply(_) => {

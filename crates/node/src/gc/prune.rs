@@ -109,6 +109,13 @@ impl Pruner {
         }
     }
 
+    /// Queues a key for pruning on any of its primaries.
+    pub(crate) fn queue(&mut self, key: OwnedKey) {
+        if !self.in_flight.contains_key(&key) {
+            self.found.insert(key);
+        }
+    }
+
     /// Handles another primary's record. `reply` is `None` if the request failed.
     pub(crate) fn on_prune_reply(
         &mut self,

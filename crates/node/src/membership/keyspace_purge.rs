@@ -121,16 +121,20 @@ impl Membership {
         }
     }
 
-    /// Whether all records of a keyspace are deleted. All vnode cleanups must have finished,
-    /// because one cleanup scans the expiry index for all of them. The bucket purge, which deletes
-    /// the records of dropped buckets, must also have finished.
+    /// Whether all records of a keyspace are deleted.
     fn has_cleaned_up(&self, cx: &NodeContext, keyspace: KeyspaceId) -> bool {
         let placement = cx.buckets.placement(keyspace);
         // If the keyspace has no replicas left, its records remain, because cleanup never deletes
         // the last copy.
         let is_kept = placement.is_some_and(|p| p.coverage() == KeyspaceCoverage::NoReplicas);
+        self.has_finished_deleting(cx) && !is_kept
+    }
+
+    /// Whether the records of all dropped buckets, and of all vnodes that have moved away, are
+    /// deleted. A keyspace waits for all vnodes, because one cleanup scans their expiry index.
+    pub(crate) fn has_finished_deleting(&self, cx: &NodeContext) -> bool {
         let has_searched = self.found_on_disk.is_some() && !self.retry_cleanups;
-        has_searched && self.cleanups.is_empty() && !cx.jobs.is_purging() && !is_kept
+        has_searched && self.cleanups.is_empty() && !cx.jobs.is_purging()
     }
 
     /// Returns the purge stage of each keyspace that has left, or is leaving, this node's region.

@@ -15,7 +15,7 @@ use crate::time::Time;
 macro_rules! workers {
     ($node:ident $(, $mut:tt)?) => {{
         let maintains = $node.cx.can_run_maintenance();
-        let all: [(WorkClass, bool, &$($mut)? dyn Worker); 9] = [
+        let all: [(WorkClass, bool, &$($mut)? dyn Worker); 10] = [
             (WorkClass::Handoff, true, &$($mut)? $node.handoff),
             (WorkClass::Repair, maintains, &$($mut)? $node.checks),
             (WorkClass::Repair, maintains, &$($mut)? $node.record_repairs),
@@ -25,6 +25,7 @@ macro_rules! workers {
             (WorkClass::Expiry, maintains, &$($mut)? $node.expired_data),
             (WorkClass::Expiry, true, &$($mut)? $node.sweeper),
             (WorkClass::Scrub, maintains, &$($mut)? $node.scrub),
+            (WorkClass::Scrub, maintains, &$($mut)? $node.erasure.scan),
         ];
         all.into_iter().filter_map(|(class, may_run, worker)| may_run.then_some((class, worker)))
     }};
@@ -71,6 +72,9 @@ impl Node {
             if worker_class == class && worker.due_at(&self.cx).is_some_and(|at| at <= now) {
                 worker.step(&mut self.cx);
             }
+        }
+        for key in self.erasure.scan.take_keys_to_prune() {
+            self.pruner.queue(key);
         }
     }
 

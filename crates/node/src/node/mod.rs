@@ -18,6 +18,7 @@
 //! - `status` exposes the node's state to the driver, and `inspector` exposes more to tests.
 
 mod background;
+mod erasure;
 mod inspector;
 mod keyspace_sizes;
 mod layouts;
@@ -52,6 +53,7 @@ use crate::gc::sweep::Sweeper;
 use crate::gc::tombstone_gc::TombstoneGc;
 use crate::handoff::Handoff;
 use crate::membership::Membership;
+use crate::node::erasure::Erasure;
 use crate::node::keyspace_sizes::KeyspaceSizeEstimator;
 use crate::node::progress::ProgressTracker;
 use crate::repair::corrupt_records::RecordRepairer;
@@ -80,6 +82,7 @@ pub struct Node {
     pub(crate) gc: TombstoneGc,
     pub(crate) expired_data: ExpiredDataGc,
     pub(crate) pruner: Pruner,
+    pub(crate) erasure: Erasure,
     /// When to report this node's commit number to the other nodes again.
     pub(crate) commit_report_at: Time,
     pub(crate) scrub: Scrubber,
@@ -141,6 +144,7 @@ impl Node {
             gc: TombstoneGc::default(),
             expired_data: ExpiredDataGc::default(),
             pruner: Pruner::default(),
+            erasure: Erasure::default(),
             commit_report_at: Time::default(),
             scrub: Scrubber::default(),
             progress: ProgressTracker::default(),

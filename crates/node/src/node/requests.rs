@@ -53,6 +53,11 @@ impl Node {
                 let reason = "sampling is not supported by this node";
                 Err(Rejection::InvalidArgument(reason.to_owned()))
             }
+            Request::Erase(request) => {
+                let progress = self.poll_erasure(request);
+                self.cx.respond(reply_to, Response::Erasure(progress));
+                Ok(())
+            }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),
             request => self
                 .coordinator

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::bucket::{BucketDescription, BucketEntry};
 use crate::codec;
+use crate::erasure::ErasureProgress;
 use crate::error_details::{BlockedChange, BucketMismatch, ChangeBlocker, MissingResource};
 use crate::explanation::{ClusterStatus, Explanation};
 use crate::layouts::{BootstrapThrottle, NodeLayoutStatus};
@@ -127,6 +128,8 @@ pub enum Response {
     },
     /// The result of [`Request::Top`](crate::Request::Top).
     Top(Box<TopSample>),
+    /// The result of [`Request::Erase`](crate::Request::Erase).
+    Erasure(ErasureProgress),
 }
 
 /// A response inside another response. It is encoded separately, so that messages do not nest. A
@@ -314,6 +317,7 @@ impl Response {
             Response::Lock(_) => "Lock",
             Response::Revocations(_) => "Revocations",
             Response::Top(_) => "Top",
+            Response::Erasure(_) => "Erasure",
             Response::Rejected(_) => "Rejected",
             Response::QuorumTimeout(_) => "QuorumTimeout",
         }

@@ -196,13 +196,13 @@ macro_rules! variants {
 variants! {
     Message: Request Response Replica Reply Abandon;
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify
-        Revocations Revoke Top;
+        Revocations Revoke Top Erase;
     Action: Put Delete Change Expire Lock;
     BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase Close
         SetRestorePhase;
     Response: Keys Described QuorumTimeout Rejected Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations
-        MergedBuckets Top;
+        MergedBuckets Top Erasure;
     KeyResponse: Written Found Absent Replies;
     Rejection: Malformed BadContext TooLarge InvalidArgument TooManySiblings Unavailable Overloaded
         Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge Unknown

@@ -108,6 +108,7 @@ fn is_valid_response(request: &Request, may_have_expired: bool, response: &Respo
         | (Request::Bucket(_), Response::Bucket(_))
         | (Request::Buckets, Response::Buckets(_) | Response::MergedBuckets { .. })
         | (Request::Repair(_), Response::Repaired(_))
+        | (Request::Erase(_), Response::Erasure(_))
         | (Request::Layouts, Response::Layouts(_))
         | (Request::SetThrottle(_), Response::Throttle(_))
         | (Request::Apply(_), Response::Applied(_)) => true,

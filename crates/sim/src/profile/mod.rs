@@ -381,7 +381,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 51] = [
+    pub const ALL: [Profile; 52] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -431,6 +431,7 @@ impl Profile {
         Profile::focused(TargetScenario::Duplicates),
         Profile::focused(TargetScenario::MissedFirstTtls),
         Profile::focused(TargetScenario::Survivors),
+        Profile::focused(TargetScenario::Erasure),
         Profile::focused(TargetScenario::Weekend),
         Profile::focused(TargetScenario::Successions),
     ];
@@ -527,6 +528,11 @@ impl Profile {
                 copies: 2,
                 nodes: (4, 6),
                 ..small
+            },
+            TargetScenario::Erasure => Profile {
+                name: "erasure",
+                focus: Some(TargetScenario::Erasure),
+                ..Profile::focused(TargetScenario::Survivors)
             },
             TargetScenario::Weekend => Profile {
                 name: "weekend",

@@ -53,6 +53,8 @@ pub enum Mutant {
     ListOne,
     /// After its last rescan, a listing shows new keys that another replica may know to be deleted.
     ShowUnconfirmedKeys,
+    /// An erasure rewrites the files without pruning hidden items first.
+    EraseUnpruned,
     /// Replicated values expire later than the original (against rule R16).
     ExtendTtl,
     /// Replicated values lose their expiry time, so nodes return expired values (against rule R16).
@@ -401,6 +403,7 @@ impl Mutant {
             | Mutant::ForwardProposedDrops
             | Mutant::ListOwnBuckets
             | Mutant::HideMissingTables => Profile::focused(TargetScenario::BucketCuts),
+            Mutant::EraseUnpruned => Profile::focused(TargetScenario::Erasure),
             Mutant::ShowUnconfirmedKeys => Profile::focused(TargetScenario::LatePuts),
             Mutant::LearnBucketAsOpen | Mutant::ResumeWithoutQuorum => {
                 Profile::focused(TargetScenario::ClosedBuckets)

@@ -35,6 +35,7 @@ use crate::workloads::crdt::CrdtWorkload;
 use crate::workloads::creations::BucketCreationWorkload;
 use crate::workloads::degraded::RecoveryWorkload;
 use crate::workloads::duplicates::DuplicateWorkload;
+use crate::workloads::erasure::ErasureWorkload;
 use crate::workloads::exclusive::ExclusiveWorkload;
 use crate::workloads::expiring::ExpiryWorkload;
 use crate::workloads::first_ttls::FirstTtlWorkload;
@@ -76,6 +77,8 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         actors.add_checker(TtlSearchChecker::default());
     } else if profile.focus == Some(TargetScenario::Survivors) {
         actors.add_workload(SurvivorWorkload::new(seed));
+    } else if profile.focus == Some(TargetScenario::Erasure) {
+        actors.add_workload(ErasureWorkload::new(seed));
     } else if profile.focus == Some(TargetScenario::Weekend) {
         actors.add_workload(WeekendWorkload::new(seed));
     } else if profile.focus == Some(TargetScenario::Successions) {

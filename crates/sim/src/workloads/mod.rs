@@ -14,6 +14,7 @@ pub(crate) mod crdt;
 pub(crate) mod creations;
 pub(crate) mod degraded;
 pub(crate) mod duplicates;
+pub(crate) mod erasure;
 pub(crate) mod exclusive;
 pub(crate) mod expiring;
 pub(crate) mod first_ttls;

@@ -249,6 +249,13 @@ fn only_later_additions_survive_a_delete_or_a_deadline() {
 
 #[test]
 #[ignore = "slow"]
+fn an_erasure_leaves_no_deleted_value() {
+    let profile = Profile::focused(TargetScenario::Erasure);
+    first_seeds_hold(6, &profile, &["crash during an erasure"]);
+}
+
+#[test]
+#[ignore = "slow"]
 fn busy_counters_keep_working_through_a_weekend() {
     let profile = Profile::focused(TargetScenario::Weekend);
     first_seeds_hold(2, &profile, &["weekend with a lost node"]);

@@ -46,6 +46,7 @@ test_mutants! {
     IgnoreConditions
     ListOne
     ShowUnconfirmedKeys
+    EraseUnpruned
     ExtendTtl
     LoseTtl
     SkipHintFlush

@@ -4,5 +4,6 @@
 pub(crate) mod bucket_purge;
 pub(crate) mod expired_data;
 pub(crate) mod expiry;
+mod snapshots;
 pub(crate) mod tombstones;
 pub(crate) mod vnode_cleanup;

@@ -84,6 +84,18 @@ pub(crate) fn record(key_ref: KeyRef<'_>) -> [Row; 2] {
     ]
 }
 
+/// Both rows of the record that [`snapshots::find_next`] returns.
+pub(crate) fn next_large_record(from: &[u8]) -> PrefetchTarget {
+    let bounds = Bounds {
+        from: from.to_vec(),
+        to: None,
+    };
+    range(Family::Snapshots, bounds, 1, |row, _, extra_rows| {
+        extra_rows.push((Family::Records, row.to_vec()));
+        1
+    })
+}
+
 /// If a scanned record row is a head row, returns the row of its snapshot.
 pub(crate) fn snapshot(row: &[u8], stored: &[u8]) -> Option<Row> {
     snapshot_row(Family::Records, row, stored)

@@ -13,13 +13,16 @@
 //! A row per item needs indexes on disk, and a lost row would look like a removed item.
 
 use std::borrow::Cow;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Record, RecordDiff};
+use quorate_protocol::BucketId;
+use quorate_ring::Partition;
 use quorate_storage::{Batch, Family, HEAD_FORMAT, Storage, StorageError};
 
 use crate::replica::head::{Checksum, Head};
-use crate::replica::rows::{malformed, record_decode_error};
+use crate::replica::rows::{keys, malformed, record_decode_error};
 
 /// Whether a row of [`Family::Records`] is a head row. No encoded record starts with the same byte.
 pub(crate) fn is_head(stored: &[u8]) -> bool {
@@ -93,6 +96,36 @@ pub(super) fn resolve_if_intact(
         Err(StorageError::Corrupt { .. }) => Ok(None),
         record => Ok(Some(record?.into_owned().into())),
     }
+}
+
+/// A large record, as [`find_next`] finds it.
+pub(crate) struct LargeRecordKey {
+    pub(crate) partition: Partition,
+    pub(crate) bucket: BucketId,
+    pub(crate) key: Bytes,
+    /// The storage key from which to continue the search.
+    pub(crate) next: Vec<u8>,
+}
+
+/// Returns the first record with a snapshot, starting at the storage key `from`.
+pub(crate) fn find_next(
+    storage: &dyn Storage,
+    from: &[u8],
+) -> Result<Option<LargeRecordKey>, StorageError> {
+    let mut found = None;
+    storage.visit(Family::Snapshots, from, None, &mut |row, _| {
+        let Some((partition, bucket, key)) = keys::parse_record(row) else {
+            return ControlFlow::Continue(());
+        };
+        found = Some(LargeRecordKey {
+            partition,
+            bucket,
+            key: Bytes::copy_from_slice(key),
+            next: [row, &[0]].concat(),
+        });
+        ControlFlow::Break(())
+    })?;
+    Ok(found)
 }
 
 /// The size of a row of [`Family::Records`] together with its snapshot.

@@ -389,6 +389,13 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("revocations", Request::Revocations),
         ("revoke", Request::Revoke(revocations())),
         ("top", Request::Top(TopRequest { duration_ms: 5_000 })),
+        (
+            "erase",
+            Request::Erase(ErasureRequest {
+                step: ErasureStep::Prune,
+                restart: true,
+            }),
+        ),
         ("set-throttle", Request::SetThrottle(Some(1 << 20))),
         ("pull", of_node(NotifyAction::LongPoll(poll()))),
         (
@@ -659,6 +666,14 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             }),
         ),
         ("top", Response::Top(Box::new(top_sample()))),
+        (
+            "erasure",
+            Response::Erasure(ErasureProgress {
+                state: ErasureState::Working("compacting".to_owned()),
+                layout_version: 3,
+                bucket_table: 1 << 40,
+            }),
+        ),
         ("throttle", Response::Throttle(layouts::some_throttle())),
         (
             "layouts",
