@@ -146,8 +146,8 @@ fn only_kinds_and_feature_levels_refer_to_value_kinds() {
 #[test]
 fn protocol_imports_follow_the_layers() {
     let layers = &[
-        "backoff capacity codec duration fair_queue flow node_set lifecycle principal keyspaces \
-         quoting revocations text timestamp",
+        "backoff capacity codec duration erasure fair_queue flow node_set lifecycle principal \
+         keyspaces quoting revocations text timestamp",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
          latency lock regions repair top trace value",
         "bucket_group key_change ownership",
@@ -192,7 +192,7 @@ fn client_imports_follow_the_layers() {
         "fencing options stream",
         "bucket_properties listing watch writes",
         "reads",
-        "crdt json lock",
+        "crdt json lock prefix_delete",
         "value_path",
         "counter",
         "batch handles",

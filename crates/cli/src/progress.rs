@@ -4,6 +4,7 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
@@ -21,6 +22,7 @@ pub(crate) struct RunProgress {
     bytes_total: Option<u64>,
     done: u64,
     bytes: u64,
+    has_bytes: bool,
     started: Instant,
     /// The progress bar. `None` if standard error is not a terminal.
     bar: Option<ProgressBar>,
@@ -56,9 +58,26 @@ impl RunProgress {
             bytes_total,
             done: 0,
             bytes: 0,
+            has_bytes: true,
             started: Instant::now(),
             bar,
             lines,
+        }
+    }
+
+    /// Like [`RunProgress::start`], for items without a size.
+    pub(crate) fn start_counting(noun: &'static str, total: Option<u64>) -> RunProgress {
+        RunProgress {
+            has_bytes: false,
+            ..RunProgress::start(noun, total, None)
+        }
+    }
+
+    /// Sets the number of items that are done, and prints a line if one is due.
+    pub(crate) fn show_count(&mut self, done: u64) {
+        self.show(done, 0, self.total);
+        if self.lines.tick().now_or_never().is_some() {
+            self.print_line();
         }
     }
 
@@ -125,13 +144,17 @@ impl RunProgress {
         let of_total =
             |total: Option<String>| total.map_or_else(String::new, |t| format!(" of {t}"));
         let seconds = self.started.elapsed().as_secs_f64().max(0.001);
+        let bytes = if self.has_bytes {
+            let total = of_total(self.bytes_total.map(human_bytes));
+            format!(", {}{total}", human_bytes(self.bytes))
+        } else {
+            String::new()
+        };
         format!(
-            "{}{} {}, {}{}, {:.0} per second",
+            "{}{} {}{bytes}, {:.0} per second",
             self.done,
             of_total(self.total.map(|t| t.to_string())),
             self.noun,
-            human_bytes(self.bytes),
-            of_total(self.bytes_total.map(human_bytes)),
             self.done as f64 / seconds
         )
     }

@@ -42,7 +42,7 @@ pub(crate) struct KeyArgs {
     sloppy: Option<bool>,
 
     #[command(flatten)]
-    cluster: ClusterArgs,
+    pub(crate) cluster: ClusterArgs,
 
     /// The bucket kind to verify before sending the request.
     #[arg(skip)]

@@ -28,6 +28,9 @@ def use_every_method(client: Client, key: str) -> None:
     bucket.delete(key, context=found.context, if_match=found.siblings[0].dot, **WRITE)
     bucket.update_json(key, len)
     list(client.bucket("client-test").keys(key, after=key, limit=1, **READ))
+    client.bucket("client-test").ttl(key, **READ)
+    client.bucket("client-test").count(key, **READ)
+    client.bucket("client-test").delete_prefix(key, **WRITE)
     bucket = session.bucket("client-test-counters").ensure(kind="counter")
     bucket.counter(key).add(1, max=5, ttl_if_new="1h", **WRITE)
     shown = bucket.get_crdt(key, touch="1h", **READ)
@@ -60,7 +63,7 @@ def test_the_client_sends_only_what_the_document_describes(url: str, key: str) -
         # The introduction of the document describes this header, because all requests take it.
         special.remove("quorate-request-id")
         assert special <= {name.lower() for name in known["header"]}, request
-    assert len(used) == 15
+    assert len(used) == 18
     overrides = [request.url.params.get("skip_unreachable_regions") for request in sent]
     assert overrides.count("true") == 1
 

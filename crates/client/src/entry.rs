@@ -3,7 +3,7 @@
 use std::fmt;
 
 use quorate_crdt::Value as TypedValue;
-use quorate_protocol::KeyContent;
+use quorate_protocol::{KeyContent, last_expiry};
 use serde::de::DeserializeOwned;
 
 use crate::context::Context;
@@ -111,6 +111,16 @@ impl Entry {
         match self.json() {
             Err(Error::Siblings(object)) => object.resolve(merge),
             result => result,
+        }
+    }
+
+    /// Returns when the key expires with all its siblings, in milliseconds since the Unix epoch.
+    /// `None` if any of them does not expire.
+    #[must_use]
+    pub fn expires_ms(&self) -> Option<u64> {
+        match &self.content {
+            Content::Values(siblings) => last_expiry(siblings.iter().map(|s| s.expires_ms)),
+            Content::Crdt { expires_ms, .. } => *expires_ms,
         }
     }
 }

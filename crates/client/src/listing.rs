@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_core::Stream;
 use quorate_protocol::{
-    Backoff, KeyContent, LIST_KEYS_DEFAULT, ListRequest, Listing, Request, Response,
+    Backoff, KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, ListRequest, Listing, Request, Response,
 };
 use serde::de::DeserializeOwned;
 
@@ -121,6 +121,31 @@ fn decode_entry(key: String, content: Option<KeyContent>) -> Result<Entry, Error
     Entry::new(key, content)
 }
 
+impl Range<String> {
+    /// Counts the keys. This reads all of them, but not their values.
+    ///
+    /// ```no_run
+    /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let count = orders.keys().prefix("acme/").count().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The first error of the scan.
+    pub async fn count(mut self) -> Result<u64, Error> {
+        if !self.builder.options_set().contains(&"page_size") {
+            self.builder.request.limit = LIST_KEYS_MAX;
+        }
+        let mut count = 0;
+        while self.try_next().await?.is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+}
+
 impl Range<Entry> {
     /// Deserializes each value with [`Entry::json`], and yields `(key, value)` pairs.
     ///
@@ -211,6 +236,13 @@ impl<T> Range<T> {
     pub fn after(mut self, after: impl Into<String>) -> Self {
         self.builder.mark_set("after");
         self.builder.request.after = Some(after.into());
+        self
+    }
+
+    /// Scans only one partition.
+    #[doc(hidden)]
+    pub fn partition(mut self, partition: quorate_ring::Partition) -> Self {
+        self.builder.request.partition = Some(partition);
         self
     }
 

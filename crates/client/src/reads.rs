@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::explain::ExplainOutput;
 use crate::options::get_options;
 use crate::requests::{BoxFuture, RequestBuilder, impl_request, unexpected_response};
-use crate::ttl::millis;
+use crate::ttl::{RemainingTtl, millis};
 use crate::value::Object;
 
 /// The maximum number of concurrent reads per [`Bucket::get_all`].
@@ -52,6 +52,23 @@ impl Bucket {
     /// Reads a key from a bucket of any kind. Resolves to `None` if it does not exist.
     pub fn get_entry(&self, key: impl Into<String>) -> GetRequest<Option<Entry>> {
         GetRequest::new(self.read(key, ExpectedKind::Any), Ok)
+    }
+
+    /// Reads how long a key has left by the cluster's clock, in a bucket of any kind. Returns
+    /// `None` if the key does not exist. A key with siblings lives as long as any of them.
+    ///
+    /// # Errors
+    ///
+    /// Any request error.
+    pub async fn ttl(&self, key: impl Into<String>) -> Result<Option<RemainingTtl>, Error> {
+        let Some(entry) = self.get_entry(key).await? else {
+            return Ok(None);
+        };
+        let Some(expires_ms) = entry.expires_ms() else {
+            return Ok(Some(RemainingTtl::Unlimited));
+        };
+        let left_ms = expires_ms.saturating_sub(self.client.cluster_time_ms().await?);
+        Ok(Some(RemainingTtl::Limited(Duration::from_millis(left_ms))))
     }
 
     /// Reads several keys concurrently. Resolves to a `BTreeMap<String, Object>` of those that

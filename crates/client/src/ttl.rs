@@ -25,6 +25,15 @@ impl From<Duration> for Ttl {
     }
 }
 
+/// How long a key has left, as [`Bucket::ttl`](crate::Bucket::ttl) returns it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RemainingTtl {
+    /// The key does not expire.
+    Unlimited,
+    /// The key expires after this time.
+    Limited(Duration),
+}
+
 pub(crate) fn millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,22 +1,29 @@
 //! `quorate bucket`
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use quorate_backup::{resume_flags, set_restore_phase};
 use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Rejection, RestorePhase, unset_property_text,
+    Rejection, RestorePhase, shell_word, unset_property_text,
 };
 use quorate_ring::{Layout, Replication, is_user_keyspace_name};
+use serde::Serialize;
 use serde_json::json;
 
+use super::bucket_size::{self, BucketSize};
 use super::keyspace::description::{RegionReplicaCounts, regions_text};
 use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
+
+/// How long `bucket show` waits for the size estimate.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NEEDS_ALL_NODES: &str =
     "node unreachable: creating a linearizable or region-restricted bucket requires all nodes";
@@ -40,9 +47,9 @@ pub(crate) struct BucketArgs {
 enum BucketCommand {
     /// Create a bucket
     Create(BucketConfigArgs),
-    /// Show a bucket's properties
+    /// Show a bucket's properties and estimated size
     ///
-    /// The exit code is 3 if the bucket does not exist.
+    /// The size is that of one uncompressed copy, and requires the read role. The exit code is 3 if the bucket does not exist.
     #[command(alias = "describe")]
     Show(ShowArgs),
     /// Update the properties of an explicitly created bucket
@@ -239,7 +246,7 @@ impl BucketArgs {
                     }
                     Ok(created)
                 })?;
-                print_bucket(&bucket, format)
+                print_bucket(&bucket, None, format)
             }
             BucketCommand::Update(UpdateArgs {
                 skip_unreachable_regions,
@@ -275,14 +282,16 @@ impl BucketArgs {
                         _ => bucket_failure(error),
                     })
                 })?;
-                print_bucket(&bucket, format)
+                print_bucket(&bucket, None, format)
             }
             BucketCommand::Show(ShowArgs { bucket, cluster }) => {
-                let bucket = runtime::block_on(async {
+                let (bucket, size) = runtime::block_on(async {
                     let client = cluster.connect().await?;
-                    describe_existing(&client, &bucket).await
+                    let bucket = describe_existing(&client, &bucket).await?;
+                    let size = estimate_size(&client, &bucket).await;
+                    Ok((bucket, size))
                 })?;
-                print_bucket(&bucket, format)
+                print_bucket(&bucket, size, format)
             }
             BucketCommand::List(ListArgs { cluster }) => {
                 let buckets = runtime::block_on(async {
@@ -297,7 +306,7 @@ impl BucketArgs {
                     let client = cluster.connect().await?;
                     abandon_restore(&client, &bucket).await
                 })?;
-                print_bucket(&bucket, format)
+                print_bucket(&bucket, None, format)
             }
         }
     }
@@ -307,8 +316,8 @@ impl DropArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.confirm != self.bucket {
             return Err(Failure::Usage(format!(
-                "dropping a bucket deletes all its data; confirm with --confirm '{}'",
-                self.bucket
+                "dropping a bucket deletes all its data; confirm with --confirm {}",
+                shell_word(&self.bucket)
             )));
         }
         let bucket = runtime::block_on(async {
@@ -430,9 +439,38 @@ fn bucket_failure(error: Error) -> Failure {
     }
 }
 
-fn print_bucket(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
+/// Estimates a bucket's size, or says why it is unknown. The properties are shown in any case.
+async fn estimate_size(client: &Client, bucket: &BucketDescription) -> Option<BucketSize> {
+    if bucket.is_closed() {
+        return None;
+    }
+    let estimate = bucket_size::estimate(client, bucket);
+    let reason = match tokio::time::timeout(ESTIMATE_TIMEOUT, estimate).await {
+        Ok(Ok(size)) => return Some(size),
+        Ok(Err(error)) => error_message(&error),
+        Err(_) => "the estimate timed out; use `quorate count`".to_owned(),
+    };
+    output::remark(&format!("size unknown: {reason}"));
+    None
+}
+
+/// The JSON output for one bucket.
+#[derive(Serialize)]
+struct BucketOutput<'a> {
+    #[serde(flatten)]
+    document: BucketDocument<'a>,
+    #[serde(flatten)]
+    size: Option<BucketSize>,
+}
+
+fn print_bucket(
+    bucket: &BucketDescription,
+    size: Option<BucketSize>,
+    format: Format,
+) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(&BucketDocument::from(bucket));
+        let document = BucketDocument::from(bucket);
+        return output::json(&BucketOutput { document, size });
     }
     let mut table = output::table(&["PROPERTY", "VALUE"]);
     for (name, text) in bucket.properties() {
@@ -448,6 +486,12 @@ fn print_bucket(bucket: &BucketDescription, format: Format) -> Result<(), Failur
     table.add_row(["home", bucket.home.as_deref().unwrap_or("-")]);
     if bucket.is_closed() {
         table.add_row(["closed", "true"]);
+    }
+    if let Some(size) = size {
+        let bound = if size.is_lower_bound { "at least " } else { "" };
+        let bytes = output::human_bytes(size.estimated_bytes);
+        table.add_row(["estimated_keys", &format!("{bound}{}", size.estimated_keys)]);
+        table.add_row(["estimated_bytes", &format!("{bound}{bytes}")]);
     }
     output::lines(&table.trim_fmt())?;
     remark_if_closed(bucket);

@@ -82,7 +82,7 @@ impl RepairArgs {
 }
 
 /// Repairs the partitions sequentially, to report progress and leave capacity for other work.
-async fn repair(
+pub(super) async fn repair(
     client: &Client,
     partitions: Vec<u16>,
     timeout: Duration,

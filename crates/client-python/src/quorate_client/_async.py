@@ -10,6 +10,7 @@ import base64
 import contextlib
 import copy
 import functools
+import math
 import os
 import random
 import secrets
@@ -68,6 +69,10 @@ HandleT = TypeVar("HandleT", bound="AsyncCrdtHandle")
 # The page size of listings, and the maximum batch size.
 PAGE_KEYS = 1_000
 BATCH_MAX = 1_000
+
+# The keys that one request counts or deletes, so that it ends within the default timeout.
+COUNT_KEYS = 10_000
+DELETE_KEYS = 500
 
 # How often a get in a session reads a value that changes before its metadata has been read.
 METADATA_ATTEMPTS_MAX = 10
@@ -439,6 +444,49 @@ class AsyncBucket:
     async def persist(self, key: str, **options: Unpack[WriteOptions]) -> bool:
         """Removes the TTL of a key. Returns whether the key exists."""
         return await self.expire(key, "none", **options)
+
+    async def ttl(self, key: str, **options: Unpack[ReadOptions]) -> float | None:
+        """Returns the seconds that a key has left, in a bucket of any kind.
+
+        Returns `math.inf` if the key does not expire, and `None` if it does not exist.
+        """
+        check_options(options, ReadOptions)
+        self._client._reject_session("TTL reads", "read the TTL without the session")
+        response = await self._send("GET", "ttl", key, options)
+        if not response.is_success:
+            return None
+        ttl_ms: int | None = response.json()["ttl_ms"]
+        return math.inf if ttl_ms is None else ttl_ms / 1000
+
+    async def count(self, prefix: str = "", **options: Unpack[ReadOptions]) -> int:
+        """Counts the keys with `prefix`, by reading them. `timeout` applies per 10,000 keys."""
+        check_options(options, ReadOptions)
+        params = {**options, "prefix": prefix or None, "limit": COUNT_KEYS}
+        return await self._sum_counts("GET", "count", params)
+
+    async def delete_prefix(self, prefix: str, **options: Unpack[WriteOptions]) -> int:
+        """Deletes all keys with `prefix`, which must not be empty, and returns their number.
+
+        This is not atomic, and a key that is written meanwhile may survive. After an error, call it
+        again to delete the other keys. `timeout` applies per 500 keys.
+        """
+        check_options(options, WriteOptions)
+        if not prefix:
+            raise ValueError("the prefix is empty; drop the bucket to delete all its keys")
+        params = {**options, "prefix": prefix, "confirm": self.name, "limit": DELETE_KEYS}
+        return await self._sum_counts("POST", "delete-prefix", params)
+
+    async def _sum_counts(self, method: str, route: str, params: dict[str, Any]) -> int:
+        """Repeats a request that returns a count and a cursor, until the keys end."""
+        self._client._reject_session("listings", "use a client without the session")
+        total = 0
+        while True:
+            request = Request(method, path("buckets", self.name, route), params)
+            page = (await self._client._sender.send(request)).json()
+            total += page["count"]
+            if page["next"] is None:
+                return total
+            params = {**params, "after": page["next"]}
 
     async def keys(
         self,

@@ -7,6 +7,7 @@ mod addresses;
 mod bucket;
 mod config;
 mod convert;
+mod erasure;
 mod forward;
 mod operations;
 mod revocations;

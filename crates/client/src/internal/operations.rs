@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::link::{InProcessTransport, NodeConnection, Transport};
 use crate::regions::RegionPolicy;
 use crate::requests::unexpected_response;
+use crate::ttl::millis;
 
 /// How long [`Client::find_ready`] waits for further nodes. A healthy node responds much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -114,6 +115,17 @@ impl Client {
             Response::Described(description) => NodeDescription::parse(description),
             other => Err(unexpected_response(&other, false)),
         }
+    }
+
+    /// Fetches the cluster's time, in milliseconds since the Unix epoch. Returns the local time if
+    /// the node is not sure of the cluster's.
+    ///
+    /// # Errors
+    ///
+    /// Any request error.
+    pub async fn cluster_time_ms(&self) -> Result<u64, Error> {
+        let local_ms = || millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        Ok(self.describe().await?.time_ms.unwrap_or_else(local_ms))
     }
 
     /// Returns the description of a configured endpoint that is ready to serve requests. Only the

@@ -68,15 +68,23 @@ async fn sample_node(
     }
 }
 
-/// Returns a connection to a node that has confirmed, on this connection, that it can sample.
-async fn connect(link: &Arc<Link>, transport: &Transport) -> Result<Arc<NodeConnection>, String> {
+/// Returns a connection to a node, also to one that is slow to accept it.
+pub(super) async fn dial(
+    link: &Arc<Link>,
+    transport: &Transport,
+) -> Result<Arc<NodeConnection>, String> {
     let mut dialled = link.connect(transport).await;
     for _ in 0..REDIALS_MAX {
         if dialled.is_err() {
             dialled = link.connect(transport).await;
         }
     }
-    let connection = dialled.map_err(|error| format!("unreachable: {}", error.reason))?;
+    dialled.map_err(|error| format!("unreachable: {}", error.reason))
+}
+
+/// Returns a connection to a node that has confirmed, on this connection, that it can sample.
+async fn connect(link: &Arc<Link>, transport: &Transport) -> Result<Arc<NodeConnection>, String> {
+    let connection = dial(link, transport).await?;
     match call(&connection, Request::Describe).await? {
         Response::Described(node) if node.can_sample == Some(true) => Ok(connection),
         Response::Described(_) => Err("version 0.2 does not support sampling".to_owned()),
@@ -84,7 +92,10 @@ async fn connect(link: &Arc<Link>, transport: &Transport) -> Result<Arc<NodeConn
     }
 }
 
-async fn call(connection: &NodeConnection, request: Request) -> Result<Response, String> {
+pub(super) async fn call(
+    connection: &NodeConnection,
+    request: Request,
+) -> Result<Response, String> {
     let mut pending = connection
         .send(Header::default(), request)
         .map_err(|error| error.reason)?;

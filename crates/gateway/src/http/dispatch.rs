@@ -29,8 +29,8 @@ use super::response::date::date_header;
 use super::response::render::{self, JSON};
 use super::routes::table::Route;
 use super::routes::{
-    batch, buckets, cluster, credential, experiment, keys, listing, locks, openapi, probes, repair,
-    watch,
+    batch, buckets, cluster, credential, experiment, keys, listing, locks, openapi, prefixes,
+    probes, repair, ttl, watch,
 };
 use crate::shared::access::{AccessRules, RequestCredential};
 use crate::shared::backend::{Backend, unix_time};
@@ -236,6 +236,9 @@ async fn handle_request(
             Box::pin(locks::handle_lock_request(gateway, parts, operation, path)).await
         }
         Route::List(bucket) => listing::list_keys(gateway, parts, bucket).await,
+        Route::Count(bucket) => Box::pin(prefixes::count(gateway, parts, bucket)).await,
+        Route::DeletePrefix(bucket) => Box::pin(prefixes::delete(gateway, parts, bucket)).await,
+        Route::GetTtl(path) => Box::pin(ttl::get(gateway, parts, path)).await,
         Route::WatchPrefix(bucket) => Box::pin(watch::watch_prefix(gateway, parts, bucket)).await,
         Route::Batch => batch::respond(gateway, parts, body).await,
         Route::ListBuckets => buckets::list(backend, parts).await,
@@ -272,7 +275,13 @@ async fn admit_request<'a>(
     let mut in_flight = None;
     if matches!(
         route,
-        Route::Key(..) | Route::Lock(..) | Route::List(_) | Route::Batch
+        Route::Key(..)
+            | Route::Lock(..)
+            | Route::GetTtl(_)
+            | Route::List(_)
+            | Route::Count(_)
+            | Route::DeletePrefix(_)
+            | Route::Batch
     ) {
         in_flight = gateway.backend.begin_or_shed().await;
         if in_flight.is_none() {

@@ -72,10 +72,10 @@ pub(crate) fn check_lengths(bucket: &str, key: &str) -> Result<(), Problem> {
     check_length("key", key, KEY_BYTES_MAX)
 }
 
-/// Returns the percent-encoded bucket name from a path of the form `/v1/buckets/B/keys`.
-pub(crate) fn parse_listing_path(path: &str) -> Option<&str> {
+/// Returns the percent-encoded bucket name from a path of the form `/v1/buckets/B/ROUTE`.
+pub(crate) fn parse_range_path<'a>(path: &'a str, route: &str) -> Option<&'a str> {
     let (bucket, rest) = path.strip_prefix(BUCKETS)?.split_once('/')?;
-    (rest == "keys").then_some(bucket)
+    (rest == route).then_some(bucket)
 }
 
 fn invalid_encoding_problem(label: &str, error: PercentError) -> Problem {

@@ -54,7 +54,7 @@ const PAGE_BYTES_MAX: usize = LIST_KEYS_DEFAULT as usize * KEY_BYTES_MAX;
 const VALUE_BYTES_DEFAULT: u32 = 1024 * 1024;
 
 /// The parameters of a listing.
-struct ListingRequest {
+pub(super) struct ListingRequest {
     header: Header,
     list: ListRequest,
     /// How many keys are still to be returned. For a stream, this may be more than one page.
@@ -81,7 +81,8 @@ pub(crate) async fn list_keys(
 }
 
 impl ListingRequest {
-    fn new(
+    /// `is_stream` is whether the listing may have more than one page.
+    pub(super) fn new(
         bucket: String,
         params: Params,
         is_stream: bool,
@@ -136,6 +137,11 @@ impl ListingRequest {
         })
     }
 
+    /// Whether the listing has reached its end or its limit.
+    pub(super) fn is_done(&self) -> bool {
+        self.remaining == 0
+    }
+
     /// Fetches the next page, with at most `keys_max` keys.
     async fn next_page(
         &mut self,
@@ -171,19 +177,20 @@ impl ListingRequest {
     }
 
     /// Like [`ListingRequest::next_page`], but retries after transient errors.
-    async fn next_page_with_retries(
+    pub(super) async fn next_page_with_retries(
         &mut self,
         backend: &RestrictedBackend,
+        keys_max: u32,
     ) -> Result<Listing, Problem> {
         for retries in 0..ATTEMPTS_MAX - 1 {
-            match self.next_page(backend, LIST_KEYS_DEFAULT).await {
+            match self.next_page(backend, keys_max).await {
                 Err(problem) if problem.is_transient() => {
                     tokio::time::sleep(BACKOFF.delay(retries)).await
                 }
                 result => return result,
             }
         }
-        self.next_page(backend, LIST_KEYS_DEFAULT).await
+        self.next_page(backend, keys_max).await
     }
 }
 
@@ -269,7 +276,10 @@ async fn respond_with_stream(
                 StreamState::Lines(backend, request, listing) => (backend, request, listing),
                 StreamState::More(_, ListingRequest { remaining: 0, .. }) => return None,
                 StreamState::More(backend, mut request) => {
-                    match request.next_page_with_retries(&backend).await {
+                    match request
+                        .next_page_with_retries(&backend, LIST_KEYS_DEFAULT)
+                        .await
+                    {
                         Ok(listing) => (backend, request, listing),
                         Err(problem) => return Some((Err(problem), None)),
                     }
@@ -278,7 +288,10 @@ async fn respond_with_stream(
             // Skip empty pages, because a response chunk must not be empty. An empty page does not
             // mean that the listing has ended.
             while listing.keys.is_empty() && request.remaining > 0 {
-                match request.next_page_with_retries(&backend).await {
+                match request
+                    .next_page_with_retries(&backend, LIST_KEYS_DEFAULT)
+                    .await
+                {
                     Ok(next) => listing = next,
                     Err(problem) => return Some((Err(problem), None)),
                 }

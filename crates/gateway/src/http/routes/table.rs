@@ -17,7 +17,10 @@ pub(crate) enum Route<'a> {
     Key(Operation, KeyPath<'a>),
     WatchKey(KeyPath<'a>),
     Lock(Operation, KeyPath<'a>),
+    GetTtl(KeyPath<'a>),
     List(&'a str),
+    Count(&'a str),
+    DeletePrefix(&'a str),
     WatchPrefix(&'a str),
     Batch,
     ListBuckets,
@@ -60,7 +63,8 @@ impl<'a> Route<'a> {
         if let Some(path) = KeyPath::split(path) {
             return match (path.route, method) {
                 (KeyRoute::Ttl, &Method::PUT) => Ok(Route::Key(Operation::Expire, path)),
-                (KeyRoute::Ttl, _) => allow_only("PUT"),
+                (KeyRoute::Ttl, _) if is_get => Ok(Route::GetTtl(path)),
+                (KeyRoute::Ttl, _) => allow_only("GET, HEAD, PUT"),
                 (KeyRoute::Locks, &Method::POST) => Ok(Route::Lock(Operation::Acquire, path)),
                 (KeyRoute::Locks, &Method::PUT) => Ok(Route::Lock(Operation::Renew, path)),
                 (KeyRoute::Locks, &Method::DELETE) => Ok(Route::Lock(Operation::Release, path)),
@@ -74,11 +78,20 @@ impl<'a> Route<'a> {
                 (KeyRoute::Crdt, _) => allow_only("GET, HEAD, POST, DELETE"),
             };
         }
-        if let Some(bucket) = key_path::parse_listing_path(path) {
+        if let Some(bucket) = key_path::parse_range_path(path, "keys") {
             if is_watch {
                 return Ok(Route::WatchPrefix(bucket));
             }
             return only_get(Route::List(bucket));
+        }
+        if let Some(bucket) = key_path::parse_range_path(path, "count") {
+            return only_get(Route::Count(bucket));
+        }
+        if let Some(bucket) = key_path::parse_range_path(path, "delete-prefix") {
+            return match *method {
+                Method::POST => Ok(Route::DeletePrefix(bucket)),
+                _ => allow_only("POST"),
+            };
         }
         if let Some(path) = BucketPath::split(path) {
             return match (path, method) {
@@ -139,7 +152,13 @@ impl<'a> Route<'a> {
                 .body(),
             Route::Key(..) => none.query().headers(&[Session]),
             Route::WatchKey(_) | Route::WatchPrefix(_) => none.query().headers(&[LastEventId]),
-            Route::Lock(..) | Route::List(_) | Route::DropBucket(_) | Route::Repair => none.query(),
+            Route::Lock(..)
+            | Route::GetTtl(_)
+            | Route::List(_)
+            | Route::Count(_)
+            | Route::DeletePrefix(_)
+            | Route::DropBucket(_)
+            | Route::Repair => none.query(),
             Route::Batch => none.query().body(),
             Route::PutBucket(_) => none.headers(&[IfMatch, IfNoneMatch]).query().body(),
             Route::PutExperiment => none.body(),

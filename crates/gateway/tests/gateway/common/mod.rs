@@ -392,6 +392,7 @@ impl State {
             | Request::Revocations
             | Request::Revoke(_)
             | Request::Top(_)
+            | Request::Erase(_)
             | Request::Notify(_)
             | Request::Apply(_) => Err(Rejection::Malformed("not over HTTP".to_owned())),
         }

@@ -12,7 +12,10 @@ use thiserror::Error;
 use super::cursor;
 use super::percent::{self, PercentError};
 use crate::http::problem::{Problem, ProblemKind};
-use Operation::{Acquire, Batch, Change, Delete, Expire, Get, List, Put, Release, Renew};
+use Operation::{
+    Acquire, Batch, Change, Count, Delete, DeletePrefix, Expire, Get, GetTtl, List, Put, Release,
+    Renew,
+};
 
 /// The operation that a request performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,6 +28,12 @@ pub(crate) enum Operation {
     Delete,
     /// `GET` and `HEAD` of a bucket's keys.
     List,
+    /// `GET` and `HEAD` of the number of keys.
+    Count,
+    /// `POST` that deletes the keys with a prefix.
+    DeletePrefix,
+    /// `GET` and `HEAD` of a value's remaining time to live.
+    GetTtl,
     /// `POST` of an operation on a CRDT.
     Change,
     /// `PUT` of a new time to live for a value.
@@ -46,6 +55,9 @@ impl Operation {
             Put => "PUT",
             Delete => "DELETE",
             List => "key listing",
+            Count => "key counts",
+            DeletePrefix => "prefix deletes",
+            GetTtl => "TTL reads",
             Change => "POST",
             Expire => "TTL update",
             Batch => "batch requests",
@@ -86,6 +98,8 @@ pub(crate) struct Params {
     pub(crate) limit: Option<u64>,
     /// The size limit for the values in one page of a listing, in bytes. 0 selects the default.
     pub(crate) max_bytes: u32,
+    /// The bucket name, which confirms a prefix delete.
+    pub(crate) confirm: Option<String>,
     /// Identifies one acquisition of a lock.
     pub(crate) lock_id: Option<String>,
     /// The holder name that is reported to the lock's other clients.
@@ -133,14 +147,38 @@ macro_rules! parameters {
 }
 
 /// The parameters that the bucket and repair handlers parse themselves.
-const OTHER_NAMES: [&str; 3] = ["confirm", "partition", "skip_unreachable_regions"];
+const OTHER_NAMES: [&str; 2] = ["partition", "skip_unreachable_regions"];
 
 const ANY: &[Operation] = &[
-    Get, Put, Delete, List, Change, Expire, Batch, Acquire, Renew, Release,
+    Get,
+    Put,
+    Delete,
+    List,
+    Change,
+    Expire,
+    Batch,
+    Acquire,
+    Renew,
+    Release,
+    Count,
+    DeletePrefix,
+    GetTtl,
 ];
-const WITH_QUORUMS: &[Operation] = &[Get, Put, Delete, List, Change, Expire, Batch];
+const WITH_QUORUMS: &[Operation] = &[
+    Get,
+    Put,
+    Delete,
+    List,
+    Change,
+    Expire,
+    Batch,
+    Count,
+    DeletePrefix,
+    GetTtl,
+];
+const ON_RANGES: &[Operation] = &[List, Count, DeletePrefix];
 const ON_KEYS: &[Operation] = &[Get, Put, Delete, Change, Expire, Batch];
-const WRITING: &[Operation] = &[Put, Delete, Change, Expire, Batch];
+const WRITING: &[Operation] = &[Put, Delete, Change, Expire, Batch, DeletePrefix];
 
 // `r` and `pr` also apply to writes, because some writes begin with a read: a delete without a
 // context, a write with a condition, an operation that removes something without a context, and a
@@ -166,14 +204,15 @@ parameters! {
     Reservation, "reservation", &[Get, Put, Delete, Change] =>
         params.options.reservation = Some(given.parse_reservation_id()?);
     ExtendOnly, "extend_only", &[Expire] => params.extend_only = given.parse_boolean()?;
-    Prefix, "prefix", &[List] => params.prefix = given.parse_key_bound()?;
-    Start, "start", &[List] => params.start = Some(given.parse_key_bound()?);
-    End, "end", &[List] => params.end = Some(given.parse_key_bound()?);
+    Prefix, "prefix", ON_RANGES => params.prefix = given.parse_key_bound()?;
+    Start, "start", &[List, Count] => params.start = Some(given.parse_key_bound()?);
+    End, "end", &[List, Count] => params.end = Some(given.parse_key_bound()?);
     Reverse, "reverse", &[List] => params.reverse = given.parse_boolean()?;
     Values, "values", &[List] => params.values = given.parse_boolean()?;
-    After, "after", &[List] => params.after = Some(given.parse_cursor()?);
-    Limit, "limit", &[List] => params.limit = Some(given.parse_limit()?);
+    After, "after", ON_RANGES => params.after = Some(given.parse_cursor()?);
+    Limit, "limit", ON_RANGES => params.limit = Some(given.parse_limit()?);
     MaxBytes, "max_bytes", &[List] => params.max_bytes = given.parse_byte_count()?;
+    Confirm, "confirm", &[DeletePrefix] => params.confirm = Some(given.value.to_owned());
     LockId, "id", &[Acquire, Renew, Release] => params.lock_id = Some(given.value.to_owned());
     Holder, "name", &[Acquire] => params.lock_name = Some(given.value.to_owned());
     Lease, "lease", &[Acquire] => params.lease_ms = Some(given.parse_duration_ms()?);

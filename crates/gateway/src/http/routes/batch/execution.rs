@@ -30,6 +30,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{Operation, Params};
 use crate::http::response::memory::{MemoryGuard, ResponseMemory};
 use crate::http::response::siblings::SegmentedBody;
+use crate::shared::limits::Limits;
 use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
 
@@ -44,6 +45,11 @@ const BATCHES_PER_CLIENT: usize = 4;
 /// result or a rejection, the number of concurrent operations therefore doubles within 11 small
 /// results.
 const DECAY_DIVISOR: usize = 16;
+
+/// Returns how many operations of one request may run concurrently.
+pub(crate) fn concurrency_max(limits: &Limits) -> usize {
+    (limits.client_requests_max() / BATCHES_PER_CLIENT).clamp(1, RUNNING_MAX)
+}
 
 /// State shared by all operations in a batch.
 pub(super) struct BatchContext {
@@ -167,8 +173,7 @@ impl BatchExecution {
     fn begin_operations(&mut self) {
         let batch = &self.batch;
         let limits = &self.batch.gateway.limits;
-        let concurrency_max =
-            (limits.client_requests_max() / BATCHES_PER_CLIENT).clamp(1, RUNNING_MAX);
+        let concurrency_max = concurrency_max(limits);
         let result_bytes = self.peak_bytes.unwrap_or(limits.value_bytes_max);
         while !self.deadline.is_nearly_expired()
             && self.running.len() < concurrency_max

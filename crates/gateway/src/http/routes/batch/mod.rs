@@ -21,7 +21,7 @@
 //! is executed completely before the response begins.
 
 mod deadline;
-mod execution;
+pub(super) mod execution;
 mod operation;
 mod result;
 

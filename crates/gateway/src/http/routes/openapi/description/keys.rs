@@ -8,6 +8,8 @@ use utoipa::ToSchema;
 use super::parameters::{self, BucketPath, ContextHeader, KeyPath, SessionHeader};
 use super::parameters::{ReadConditions, ValueRange, WriteConditions};
 use super::{problems, typed};
+use crate::http::routes::prefixes::KeyCount;
+use crate::http::routes::ttl::RemainingTtl;
 
 /// The bytes of a value.
 #[derive(ToSchema)]
@@ -190,6 +192,20 @@ pub(super) fn delete_key() {}
 )]
 pub(super) fn set_ttl() {}
 
+/// Get a TTL
+///
+/// Returns how long a key has left, in any bucket kind.
+#[utoipa::path(
+    get,
+    path = "/v1/buckets/{bucket}/ttl/{key}",
+    params(BucketPath, KeyPath, parameters::GetTtl),
+    responses(
+        (status = 200, description = "The key exists.", body = RemainingTtl),
+        problems::GetTtl,
+    ),
+)]
+pub(super) fn get_ttl() {}
+
 /// A page of keys.
 #[derive(ToSchema)]
 struct KeyPage {
@@ -245,3 +261,33 @@ struct Item {
     ),
 )]
 pub(super) fn list_keys() {}
+
+/// Count keys
+///
+/// Reads all selected keys, but not their values. `timeout` applies to each page of 10,000 keys.
+#[utoipa::path(
+    get,
+    path = "/v1/buckets/{bucket}/count",
+    params(BucketPath, parameters::Count),
+    responses(
+        (status = 200, description = "The number of keys.", body = KeyCount),
+        problems::ListKeys,
+    ),
+)]
+pub(super) fn count_keys() {}
+
+/// Delete a prefix
+///
+/// Deletes all keys with `prefix`, which must not be empty, in any bucket kind. This is not atomic:
+/// after an error, repeat the request. `timeout` applies to each delete. Requires the `read` and
+/// `write` roles.
+#[utoipa::path(
+    post,
+    path = "/v1/buckets/{bucket}/delete-prefix",
+    params(BucketPath, parameters::DeletePrefix),
+    responses(
+        (status = 200, description = "The number of deleted keys.", body = KeyCount),
+        problems::DeletePrefix,
+    ),
+)]
+pub(super) fn delete_prefix() {}

@@ -106,7 +106,7 @@ macro_rules! queries {
     )*};
 }
 
-queries!(Get Put Delete List Change Expire Batch Acquire Renew Release);
+queries!(Get Put Delete List Change Expire Batch Acquire Renew Release Count DeletePrefix GetTtl);
 
 /// The parameters that the gateway accepts in the query of an operation.
 fn query(operation: Operation) -> Vec<Parameter> {
@@ -117,7 +117,8 @@ fn query(operation: Operation) -> Vec<Parameter> {
                 .name(text)
                 .parameter_in(ParameterIn::Query)
                 .required(match name {
-                    ParamName::LockId => Required::True,
+                    ParamName::LockId | ParamName::Confirm => Required::True,
+                    ParamName::Prefix if operation == Operation::DeletePrefix => Required::True,
                     _ => Required::False,
                 })
                 .description(Some(description))
@@ -228,7 +229,7 @@ fn describe_parameter(name: ParamName) -> (RefOr<Schema>, &'static str) {
             boolean(),
             "Update the TTL only if the new expiry time is later.",
         ),
-        ParamName::Prefix => (part_of_key(), "List only keys with this prefix."),
+        ParamName::Prefix => (part_of_key(), "Select only keys with this prefix."),
         ParamName::Start => (part_of_key(), "Start of the key range (inclusive)."),
         ParamName::End => (part_of_key(), "End of the key range (exclusive)."),
         ParamName::Reverse => (boolean(), "List keys in descending order."),
@@ -243,6 +244,10 @@ fn describe_parameter(name: ParamName) -> (RefOr<Schema>, &'static str) {
         ParamName::After => (
             of_type(Type::String).into(),
             "Pagination cursor (exclusive): `next` from the previous page, or any key.",
+        ),
+        ParamName::Confirm => (
+            of_type(Type::String).into(),
+            "Bucket name, repeated to confirm deletion.",
         ),
         ParamName::LockId => (
             text("^.{1,128}$"),
@@ -264,7 +269,7 @@ fn describe_parameter(name: ParamName) -> (RefOr<Schema>, &'static str) {
         ),
         ParamName::Limit => (
             of_type(Type::Integer).minimum(Some(1)).into(),
-            "Maximum number of keys to return, up to 10,000 per page.",
+            "Maximum number of keys. A page of a listing has up to 10,000.",
         ),
     }
 }

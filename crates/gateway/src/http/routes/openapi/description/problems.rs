@@ -31,7 +31,9 @@ problems! {
     PutKey: 404 408 409 412 413 415 504 507;
     DeleteKey: 404 412 504;
     SetTtl: 404 504 507;
+    GetTtl: 404 504;
     ListKeys: 404 504;
+    DeletePrefix: 404 504 507;
     ExecuteBatch: 404 408 409 412 413 415 504 507;
     GetTypedValue: 404 412 504 507;
     ChangeTypedValue: 404 408 409 412 413 415 504 507;
