@@ -152,6 +152,8 @@ impl Header {
         candidates.sort_by_key(|it| {
             (
                 it.check_key(key).is_err(),
+                // A title may consist of the name of the key's column.
+                it.names.iter().filter(|name| !name.is_empty()).count() == 1,
                 it.row,
                 usize::MAX - it.names.len(),
             )

@@ -77,6 +77,7 @@ fn all_formats_and_encodings_give_the_same_keys() {
         "id,name\n007,Zoë\n2,a b\n",
         "id\tname\n007\tZoë\n2\ta b\n",
         "\"id\";\"name\"\n\"007\";Zoë\n;\n2;\"a b\"\n",
+        "ID\nid;name\n007;Zoë\n2;a b\n",
         "sep=|\nid|name\n007|Zoë\n2|a b\n",
         "Users, by id;;\n;;\nid ; name;\n007;Zoë;\n2;a b;\n;;\n",
         &format!("{}\n{}\n", rows[0], rows[1]),
