@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::format_timestamp;
 
+use crate::checkpoints::Checkpoints;
 use crate::error::Error;
 use crate::lineage::HistoryId;
-use crate::manifest::{COMPLETE, Manifest, UNFINISHED, list_manifests};
+use crate::manifest::{COMPLETE, Manifest, list_manifests};
 use crate::repository::Repository;
 
 /// All finished backups in a repository.
@@ -113,11 +114,11 @@ impl BackupCatalog {
     pub async fn load(repository: &Repository) -> Result<BackupCatalog, Error> {
         let mut catalog = BackupCatalog::default();
         // Read the unfinished backups first, so that one that completes meanwhile is not missed.
-        for saved in list_manifests(repository, UNFINISHED).await? {
+        for saved in Checkpoints::list(repository).await? {
             if saved.history.number == 1 || saved.number > 1 {
                 continue;
             }
-            match Manifest::load(repository, &saved.path).await {
+            match saved.load_latest(repository).await {
                 // Without all regions, the cluster may have taken its own backups for a copy's.
                 Ok(manifest) if !manifest.lacks_region => catalog.starting.push(manifest),
                 Ok(_) | Err(Error::Damaged { .. } | Error::Archived { .. }) => {}

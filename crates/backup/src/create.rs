@@ -12,6 +12,7 @@ use quorate_protocol::{BucketAction, BucketDescription, CLUSTER_BUCKET};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
+use crate::checkpoints;
 use crate::error::Error;
 use crate::file::RunWriter;
 use crate::inventory::Inventory;
@@ -245,7 +246,7 @@ async fn write_backup(
     buckets: &[BucketDescription],
     mut manifest: Manifest,
 ) -> Result<(Manifest, BTreeMap<String, Error>), Error> {
-    manifest.save(repository, UNFINISHED).await?;
+    checkpoints::save(repository, &mut manifest).await?;
     // Name the data folder after the manifest, so that `prune` can tell that it belongs to an
     // unfinished backup and does not delete it.
     let folder = manifest.path(repository, DATA);
@@ -313,8 +314,8 @@ async fn complete(
         Err(Error::Damaged { path }) => return Err(Error::Lost { path }),
         read => _ = read?,
     }
-    let unfinished = manifest.path(repository, UNFINISHED);
-    repository.delete(&unfinished).await
+    checkpoints::delete(repository, manifest).await;
+    Ok(())
 }
 
 /// Whether all files of a backup exist with the expected size. `folder` contains the files that
@@ -591,7 +592,7 @@ impl RunBuilder<'_> {
     }
 
     async fn save_checkpoint(&mut self, mut unfinished: Manifest) -> Result<(), Error> {
-        unfinished.save(&self.repository, UNFINISHED).await?;
+        checkpoints::save(&self.repository, &mut unfinished).await?;
         self.saved = (unfinished, Instant::now());
         Ok(())
     }

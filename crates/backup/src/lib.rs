@@ -11,7 +11,7 @@
 //! | path in the repository | content |
 //! |---|---|
 //! | `KEY/backups/HISTORY/BACKUP` | The [`Manifest`] of a finished backup: its buckets, and the files that it needs. |
-//! | `KEY/unfinished/HISTORY/BACKUP` | The manifest of a running or interrupted backup. |
+//! | `KEY/unfinished/HISTORY/BACKUP`, `BACKUP_1`, … | The checkpoints of a running or interrupted backup. Each is a manifest. |
 //! | `KEY/deleted/HISTORY/BACKUP` | The manifest of a backup deleted less than a day ago. Its files are retained, because a restore may be reading them. |
 //! | `KEY/data/HISTORY/BACKUP-RANDOM/FILE` | Keys and values, in files of about 64 MiB. |
 //!
@@ -80,7 +80,7 @@
 //!
 //! `location` opens the storage, `repository` reads and writes its objects, and `inventory` finds
 //! the missing ones. `key` encrypts them, `manifest` and `file` define their formats, and `merge`
-//! combines the runs of a backup.
+//! combines the runs of a backup. `checkpoints` stores the progress of a running backup.
 //!
 //! `create`, `restore`, `verify` and `prune`
 //! implement the operations, and `target` prepares each bucket for a restore. `schedule` decides
@@ -100,6 +100,7 @@
 #[cfg(test)]
 mod alterations;
 mod catalog;
+mod checkpoints;
 mod clock;
 #[cfg(test)]
 mod copies;

@@ -298,6 +298,15 @@ impl Manifest {
         repository: &Repository,
         folder: &str,
     ) -> Result<(), Error> {
+        let path = self.path(repository, folder);
+        self.save_at(repository, &path).await
+    }
+
+    pub(crate) async fn save_at(
+        &mut self,
+        repository: &Repository,
+        path: &str,
+    ) -> Result<(), Error> {
         self.saved_ms = repository.now_ms();
         let plain = encode(self);
         if plain.len() > MANIFEST_BYTES_MAX {
@@ -306,8 +315,7 @@ impl Manifest {
                     .to_owned(),
             ));
         }
-        let path = self.path(repository, folder);
-        repository.put_sealed(&path, &plain).await
+        repository.put_sealed(path, &plain).await
     }
 
     /// Reads a manifest. It must have been encrypted with the repository's key for exactly this
@@ -381,21 +389,6 @@ impl Manifest {
             archived,
         })
     }
-
-    /// Returns the history's readable unfinished backups with this number, oldest first.
-    pub(crate) async fn unfinished(
-        repository: &Repository,
-        history: &HistoryId,
-        number: u64,
-    ) -> Result<Vec<Manifest>, Error> {
-        let mut found = Vec::new();
-        for saved in list_manifests(repository, UNFINISHED).await? {
-            if saved.history == *history && saved.number == number {
-                found.extend(Manifest::load(repository, &saved.path).await.ok());
-            }
-        }
-        Ok(found)
-    }
 }
 
 /// The latest backup of each history of one cluster.
@@ -411,7 +404,7 @@ pub(crate) struct LatestBackups {
 pub(crate) struct ManifestFile {
     pub(crate) history: HistoryId,
     pub(crate) number: u64,
-    /// The file name, which is also the prefix of the backup's data folder names.
+    /// The file name.
     pub(crate) name: String,
     pub(crate) path: String,
 }

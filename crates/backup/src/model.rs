@@ -49,6 +49,8 @@ pub(crate) struct FaultInjector {
     space: AtomicU64,
     /// The paths of the files that cannot be read, because they are archived.
     archived: Mutex<BTreeSet<String>>,
+    /// Under a retention policy, the paths of the files that can be neither replaced nor deleted.
+    retained: Mutex<Option<BTreeSet<String>>>,
 }
 
 impl FaultInjector {
@@ -65,6 +67,16 @@ impl FaultInjector {
             && self.archived.lock().unwrap().contains(path)
         {
             return Err(store_error(io::Error::other("InvalidObjectState")));
+        }
+        if let Some(retained) = &mut *self.retained.lock().unwrap() {
+            let is_denied = match doing.split_once(' ') {
+                Some(("write", path)) => !retained.insert(path.to_owned()),
+                Some(("delete", path)) => retained.contains(path),
+                _ => false,
+            };
+            if is_denied {
+                return Err(store_error(io::Error::other("retentionPolicyNotMet")));
+            }
         }
         let fault = {
             let mut next = self.next.lock().unwrap();
@@ -624,4 +636,49 @@ async fn backups_continue_after_files_were_archived() {
         assert_eq!(latest.number, 3);
         assert_eq!(model.read_backup(latest).await["changed"], "value");
     }
+}
+
+#[tokio::test]
+async fn backups_and_prunes_work_under_a_retention_policy() {
+    let mut model = Model::new(6);
+    let (repository, _) = model.machines[0].clone();
+    let mut schedule = Schedule::new(Duration::from_secs(3600), Some("1d".parse().unwrap()));
+    let options = CreateOptions {
+        full: true,
+        ..CreateOptions::default()
+    };
+    for _ in 0..4 {
+        model.advance_time(2 * DAY_MS);
+        model.put_or_delete_random_key().await;
+        // Only the files of this backup are still protected.
+        *repository.faults.retained.lock().unwrap() = Some(BTreeSet::new());
+        let created = schedule.back_up(&model.client, &repository, options);
+        created.await.unwrap();
+        assert_eq!(schedule.warning(&repository), None);
+    }
+    let (backups, files) = model.catalog_and_files().await;
+    assert_eq!(model.read_backup(&backups.all[0]).await, model.now);
+    assert_eq!(files.len(), 2, "the latest, and one in its grace period");
+}
+
+#[tokio::test]
+async fn a_backup_is_resumed_under_a_retention_policy() {
+    let mut resumed = 0;
+    for operations in 0..12 {
+        let mut model = Model::new(7);
+        let (repository, _) = model.machines[0].clone();
+        *repository.faults.retained.lock().unwrap() = Some(BTreeSet::new());
+        model.put_or_delete_random_key().await;
+        let progress = Progress::default();
+        let options = CreateOptions::default();
+        let fault = (operations, Fault::Fails);
+        repository.faults.set_next_fault(Some(fault));
+        let _ = create(&model.client, &repository, options, &progress).await;
+        repository.faults.set_next_fault(None);
+        let created = create(&model.client, &repository, options, &progress).await;
+        let created = created.unwrap();
+        resumed += u32::from(created.is_continued);
+        assert_eq!(model.read_backup(&created.manifest).await, model.now);
+    }
+    assert!(resumed > 0);
 }

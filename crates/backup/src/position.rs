@@ -2,6 +2,7 @@
 
 use quorate_client::{Client, Error as ClientError, Quorum};
 
+use crate::checkpoints::Checkpoints;
 use crate::error::Error;
 use crate::lineage::{HistoryId, Lineage, Receipt};
 use crate::manifest::{LatestBackups, Manifest};
@@ -140,8 +141,13 @@ impl Position {
         store: &ReceiptStore,
         repository: &Repository,
     ) -> Result<Option<Manifest>, Error> {
-        let all = Manifest::unfinished(repository, &self.history, self.number()).await?;
-        for manifest in all.into_iter().rev() {
+        for checkpoints in Checkpoints::list(repository).await?.into_iter().rev() {
+            if checkpoints.history != self.history || checkpoints.number != self.number() {
+                continue;
+            }
+            let Ok(manifest) = checkpoints.load_latest(repository).await else {
+                continue;
+            };
             match manifest.attempt {
                 Some(id) if !store.has_attempt(id).await => {}
                 _ => return Ok(Some(manifest)),

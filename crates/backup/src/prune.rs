@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use futures_util::future::BoxFuture;
 
 use crate::catalog::{BackupCatalog, History, ambiguity_error, has_copies};
+use crate::checkpoints::Checkpoints;
 use crate::error::Error;
 use crate::lineage::HistoryId;
-use crate::manifest::{COMPLETE, DATA, DELETED, Manifest, UNFINISHED, list_manifests};
+use crate::manifest::{COMPLETE, DATA, DELETED, Manifest, list_manifests};
 use crate::repository::Repository;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -176,7 +177,7 @@ async fn run(
     // A backup first writes its unfinished manifest, then its files, and then its complete
     // manifest. Read them in the opposite order, so that no file appears to be unused.
     let data = repository.list(DATA).await?;
-    let unfinished = list_manifests(repository, UNFINISHED).await?;
+    let unfinished = Checkpoints::list(repository).await?;
     let catalog = BackupCatalog::load(repository).await?;
     // Without its manifest, the files of a backup would look unused.
     if let Some(path) = catalog.archived.first() {
@@ -193,11 +194,12 @@ async fn run(
         ));
     }
     let mut outdated = Vec::new();
+    // Obsolete manifests, which a retention policy may still protect because they are recent. They
+    // have no effect, and must not keep the prune from deleting old data.
+    let mut leftovers = Vec::new();
     let mut in_progress = Vec::new();
     for saved in unfinished {
-        if let Err(error @ Error::UnsupportedVersion { .. }) =
-            Manifest::load(repository, &saved.path).await
-        {
+        if let Err(error @ Error::UnsupportedVersion { .. }) = saved.load_latest(repository).await {
             return Err(error);
         }
         // If a later backup exists, no node will resume this unfinished backup.
@@ -205,8 +207,10 @@ async fn run(
             .all
             .iter()
             .any(|backup| backup.history == saved.history && backup.number >= saved.number);
-        if scope.has_cluster(&saved.history) && (is_superseded || dropped == Some(&saved.history)) {
-            outdated.push(saved.path);
+        if scope.has_cluster(&saved.history) && dropped == Some(&saved.history) {
+            outdated.extend(saved.paths.into_values());
+        } else if scope.has_cluster(&saved.history) && is_superseded {
+            leftovers.extend(saved.paths.into_values());
         } else {
             let data = repository.path(DATA);
             in_progress.push(format!("{data}/{}/{}-", saved.history, saved.name));
@@ -219,10 +223,8 @@ async fn run(
             continue;
         }
         match Manifest::load(repository, &saved.path).await {
-            Ok(deleted)
-                if is_in_grace_period(repository, &deleted)
-                    && (!options.at_once || scope.is_needed_by_others(&deleted)) =>
-            {
+            Ok(deleted) if !is_in_grace_period(repository, &deleted) => leftovers.push(saved.path),
+            Ok(deleted) if !options.at_once || scope.is_needed_by_others(&deleted) => {
                 in_grace_period.push(deleted);
             }
             Ok(_) | Err(Error::Damaged { .. }) => outdated.push(saved.path),
@@ -266,6 +268,7 @@ async fn run(
         for path in &outdated {
             repository.delete(path).await?;
         }
+        repository.delete_leftovers(&leftovers).await;
     }
     let mut released = BTreeSet::new();
     if options.at_once {

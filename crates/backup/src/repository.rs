@@ -290,6 +290,18 @@ impl Repository {
         }
     }
 
+    /// Tries to delete objects that have no effect if they remain, as in a write-protected bucket.
+    pub(crate) async fn delete_leftovers(&self, paths: impl IntoIterator<Item = &String>) {
+        for path in paths {
+            if let Err(error) = self.delete(path).await {
+                tracing::debug!(%error, "failed to delete an obsolete backup manifest");
+                if matches!(error, Error::Timeout { .. }) {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Writes an object that consists of one encrypted block.
     pub(crate) async fn put_sealed(&self, path: &str, plain: &[u8]) -> Result<(), Error> {
         let salt = new_salt();
