@@ -114,6 +114,11 @@ impl Error {
                 .to_owned()
         } else if text.contains("NoSuchBucket") {
             "object storage bucket not found; create it first".to_owned()
+        } else if matches!(source, object_store::Error::InvalidPath { .. }) {
+            format!(
+                "unsupported object name: {}; move this object out of the backup location",
+                text.replace(char::is_control, "?")
+            )
         } else {
             match io_kind(&source) {
                 Some(ErrorKind::PermissionDenied) => format!(

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, future};
 use object_store::local::LocalFileSystem;
+use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreScheme};
+use object_store::{Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreScheme};
 use url::Url;
 
 use crate::error::Error;
@@ -47,6 +49,7 @@ pub(crate) struct Storage {
     /// Names the variables that are set without effect, for error messages. Empty if there are
     /// none.
     pub(crate) hint: String,
+    is_directory: bool,
 }
 
 impl Storage {
@@ -55,6 +58,7 @@ impl Storage {
             bulk_client: Arc::clone(&client),
             client,
             hint: String::new(),
+            is_directory: false,
         }
     }
 
@@ -63,7 +67,10 @@ impl Storage {
             Some(path) if !path.is_dir() => Err("no such directory".to_owned()),
             Some(path) => LocalFileSystem::new_with_prefix(path)
                 .map(|directory| directory.with_fsync(true).with_automatic_cleanup(true))
-                .map(|directory| Storage::new(Arc::new(directory)))
+                .map(|directory| Storage {
+                    is_directory: true,
+                    ..Storage::new(Arc::new(directory))
+                })
                 .map_err(|error| error.to_string()),
             None => Storage::open_url(location, variables),
         };
@@ -97,7 +104,58 @@ impl Storage {
             client: connect("30s")?,
             bulk_client: connect("1d")?,
             hint,
+            is_directory: false,
         })
+    }
+
+    /// Lists up to `limit` objects under `folder`.
+    ///
+    /// `object_store` rejects names with an empty segment or a control character, which only
+    /// foreign objects have. In a directory, they are skipped. In object storage, such a name fails
+    /// its whole page, so ignoring the error would hide backups. Only the names that sort before
+    /// all of ours can be skipped there, such as `FOLDER//notes.txt`.
+    pub(crate) async fn list(
+        &self,
+        folder: &Path,
+        limit: usize,
+    ) -> Result<Vec<ObjectMeta>, StoreError> {
+        let listed = self
+            .client
+            .list(Some(folder))
+            .filter(|entry| {
+                let is_invalid = matches!(entry, Err(StoreError::InvalidPath { .. }));
+                future::ready(!(self.is_directory && is_invalid))
+            })
+            .take(limit)
+            .try_collect()
+            .await;
+        if !matches!(listed, Err(StoreError::InvalidPath { .. })) {
+            return listed;
+        }
+        // Our names start with a digit or a letter, and have more than one character.
+        let offset = folder.clone().join("0");
+        self.client
+            .list_with_offset(Some(folder), &offset)
+            .take(limit)
+            .try_collect()
+            .await
+    }
+
+    /// Returns the names of the top-level folders, from at most `limit` objects.
+    pub(crate) async fn folder_names(&self, limit: usize) -> Result<Vec<String>, StoreError> {
+        let paths = match self.client.list_with_delimiter(None).await {
+            Ok(listed) => listed.common_prefixes,
+            Err(StoreError::InvalidPath { .. }) => {
+                let objects = self.list(&Path::ROOT, limit).await?;
+                objects.into_iter().map(|object| object.location).collect()
+            }
+            Err(error) => return Err(error),
+        };
+        let names = paths
+            .iter()
+            .filter_map(|path| Some(path.parts().next()?.as_ref().to_owned()))
+            .collect();
+        Ok(names)
     }
 
     /// Returns the client for a transfer of this size.
@@ -117,7 +175,13 @@ fn connect(
 ) -> Result<Arc<dyn ObjectStore>, String> {
     // Files are deleted one at a time, and services that emulate Google Cloud Storage may lack its
     // batch endpoint.
-    let defaults = [("google_disable_bulk_delete", "true"), ("timeout", timeout)];
+    let mut defaults = vec![("google_disable_bulk_delete", "true"), ("timeout", timeout)];
+    // S3 Object Lock requires a checksum. The variable is the AWS SDKs' setting for servers that
+    // reject checksums.
+    let calculation = variables.get("AWS_REQUEST_CHECKSUM_CALCULATION");
+    if calculation.is_none_or(|value| !value.eq_ignore_ascii_case("when_required")) {
+        defaults.push(("aws_checksum_algorithm", "sha256"));
+    }
     let chosen = variables.iter().map(|(name, value)| (&**name, &**value));
     match object_store::parse_url_opts(url, defaults.into_iter().chain(chosen)) {
         Ok((store, path)) => Ok(Arc::new(PrefixStore::new(store, path))),

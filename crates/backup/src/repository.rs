@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::TryStreamExt as _;
 use object_store::path::Path;
 use object_store::{
     Error as StoreError, GetOptions, GetRange, GetResultPayload, ObjectMeta, ObjectStoreExt as _,
@@ -116,18 +116,14 @@ impl Repository {
     /// # Errors
     /// If the storage fails.
     pub async fn other_keys_warning(&self) -> Result<Option<String>, Error> {
-        let listed = self.storage.client.list_with_delimiter(None);
-        let listed = self
+        let listed = self.storage.folder_names(FILES_MAX);
+        let names = self
             .run_with_timeout("list the backup location", listed)
             .await?;
-        let has_other_keys = listed
-            .common_prefixes
-            .iter()
-            .filter_map(Path::filename)
-            .any(|name| {
-                let is_hex = name.bytes().all(|byte| byte.is_ascii_hexdigit());
-                name.len() == self.folder.len() && is_hex && *name != *self.folder
-            });
+        let has_other_keys = names.iter().any(|name| {
+            let is_hex = name.bytes().all(|byte| byte.is_ascii_hexdigit());
+            name.len() == self.folder.len() && is_hex && *name != self.folder
+        });
         Ok(has_other_keys.then(|| "contains backups encrypted with a different key".to_owned()))
     }
 
@@ -256,12 +252,8 @@ impl Repository {
     /// Lists all objects in one of this key's folders.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, Error> {
         let folder = self.path(folder);
-        let listed = self
-            .storage
-            .client
-            .list(Some(&Path::from(&*folder)))
-            .take(FILES_MAX + 1)
-            .try_collect::<Vec<ObjectMeta>>();
+        let location = Path::from(&*folder);
+        let listed = self.storage.list(&location, FILES_MAX + 1);
         let listed = self
             .run_with_timeout(&format!("list {folder}"), listed)
             .await?;

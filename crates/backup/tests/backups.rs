@@ -712,3 +712,35 @@ async fn without_a_region_a_backup_is_partial() {
         assert_eq!(contents(&new, &["far"]).await, expected);
     }
 }
+
+#[tokio::test]
+async fn foreign_files_with_invalid_names_are_ignored() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.bucket("b").put("k", "v").await.unwrap();
+    let destination = Destination::new();
+    let root = destination.dir.path();
+    std::fs::write(root.join("Icon\r"), "").unwrap();
+    let warning = destination.repository.other_keys_warning().await;
+    assert_eq!(warning.unwrap(), None);
+    destination.back_up(&client).await;
+
+    // The Finder creates this file in each folder that has a custom icon.
+    for file in destination.all_files() {
+        for folder in file.ancestors().skip(1) {
+            if folder.starts_with(root) {
+                std::fs::write(folder.join("Icon\r"), "").unwrap();
+            }
+        }
+    }
+    assert!(!destination.back_up(&client).await.is_first);
+    destination.prune("1d", true).await;
+    let target = Cluster::start(1);
+    let restored = target.client();
+    let options = RestoreOptions::default();
+    destination.restore_latest(&restored, &options).await;
+    let expected = contents(&client, &["b"]).await;
+    assert_eq!(contents(&restored, &["b"]).await, expected);
+    let other = Repository::open(root.to_str().unwrap(), Key::generate()).unwrap();
+    assert!(other.other_keys_warning().await.unwrap().is_some());
+}
