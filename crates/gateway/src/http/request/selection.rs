@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
 
 use super::conditions;
 use crate::http::problem::{Problem, ProblemKind};
@@ -129,6 +129,10 @@ impl ByteRange {
 
 /// Applies the `Range` header. Returns `None` if the response is the whole value.
 fn select_range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<ContentSelection<'a>> {
+    // Ranges are defined only for GET (RFC 9110, section 14.2).
+    if parts.method != Method::GET {
+        return None;
+    }
     let range = ByteRange::parse(&parts.headers)?;
     // A range refers to the uncompressed bytes and cannot resume a compressed download, so only the
     // uncompressed value's tag matches.

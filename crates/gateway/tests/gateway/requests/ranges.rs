@@ -29,7 +29,7 @@ async fn a_range_returns_a_part_of_a_value() {
     let head = http
         .send_request("HEAD", KEY, &[("range", "bytes=2-4")], "")
         .await;
-    assert_eq!(head.is(206).header("content-length"), "3");
+    assert_eq!(head.is(200).header("content-length"), "10");
     for ignored in [
         ("range", "bytes=0-1,4-5"),
         ("range", "items=0-1"),
