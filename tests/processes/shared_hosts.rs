@@ -128,3 +128,23 @@ fn status_and_plan_report_a_host_with_several_names() {
     };
     await_shared_hosts(plan, &json!([["node-1", "node-2"], ["node-4", "node-5"]]));
 }
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn the_ipv6_wildcard_serves_ipv4_despite_bindv6only() {
+    let mut cluster = Cluster::init(1);
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--map-root-user", "--mount", "--net"]);
+    let script = "\nip link set lo up; echo 1 >/proc/sys/net/ipv6/bindv6only";
+    let host = Host::start(&mut unshare, script, "", cluster.dir(), "host");
+    let mut server = cluster.server(1);
+    server
+        .env("QUORATE_HTTP_LISTEN", "[::]:8080")
+        .env("QUORATE_HTTP_AUTHENTICATION", "token")
+        .env("QUORATE_HTTP_INSECURE", "true");
+    cluster.start_node_as(1, &mut host.command(&server));
+    let mut curl = Command::new("curl");
+    curl.args(["--fail", "--noproxy", "*", "http://127.0.0.1:8080/healthz"]);
+    let responds = || host.command(&curl).output().unwrap().status.success();
+    assert!(wait_until(START_MAX, responds), "{}", cluster.node(1).log());
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_gateway::{
     Backend, HttpFrontend, Limits, Listener, RedisFrontend, RouteScope, ServerTls, SharedRedisState,
 };
+use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
 
@@ -65,6 +66,11 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
+    if address.is_ipv6() {
+        // Let `[::]` serve IPv4 too, whatever `net.ipv6.bindv6only` says. Ignore errors, because
+        // the socket still serves IPv6.
+        let _ = SockRef::from(&socket).set_only_v6(false);
+    }
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(4096)
