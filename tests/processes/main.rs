@@ -37,6 +37,7 @@ mod defaults;
 mod dev;
 mod disaster;
 mod distance;
+mod environment;
 mod erasure;
 mod exclusive;
 mod explicit_buckets;

@@ -7,7 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
+use quorate_report::is_loopback;
 use serde_json::Value;
+use ureq::http::Uri;
 
 use super::otlp;
 use super::span::Span;
@@ -27,6 +29,16 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The backoff before each retry of a failed request.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
+
+/// Whether the host of a URL is a loopback address.
+fn is_local(url: &str) -> bool {
+    let Ok(url) = url.parse::<Uri>() else {
+        return false;
+    };
+    let port = url.port_u16().unwrap_or(80);
+    url.host()
+        .is_some_and(|host| is_loopback(&format!("{host}:{port}")))
+}
 
 /// The sending side of the span queue.
 pub(super) struct SpanQueue {
@@ -68,7 +80,11 @@ impl Exporter {
         metrics: Arc<Metrics>,
     ) -> io::Result<(SpanQueue, Exporter)> {
         let (queue, spans) = SpanQueue::new(QUEUE_MAX, metrics.spans.spans_dropped.clone());
-        let config = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIME_MAX));
+        let mut config = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIME_MAX));
+        // A proxy from the environment cannot reach a collector on this machine.
+        if is_local(endpoint) {
+            config = config.proxy(None);
+        }
         let (running, ended) = channel();
         let worker = Worker {
             collector: Collector {
