@@ -36,6 +36,16 @@ pub struct ValidatedConfig {
 }
 
 impl ValidatedConfig {
+    /// Returns a warning if the machine has too little memory for its nodes. A development cluster
+    /// gets none, because it holds little data.
+    pub(crate) fn memory_warning(&self) -> Option<String> {
+        if self.config.experiments.is_some() {
+            return None;
+        }
+        let (required_bytes, _) = self.config.required_memory();
+        self.sizes.memory_warning(required_bytes)
+    }
+
     /// Returns the resources to report in the status, once the data directory exists. A development
     /// cluster reports none, so that the status does not advise to grow it.
     pub(crate) fn host_capacity(&self) -> Option<HostCapacity> {
@@ -308,6 +318,9 @@ impl fmt::Display for ValidatedConfig {
         writeln!(f, "  data         {}", config.data_dir.display())?;
         writeln!(f, "  durability   {durability}")?;
         writeln!(f, "{}", self.sizes)?;
+        if let Some(warning) = self.memory_warning() {
+            writeln!(f, "  warning      {warning}")?;
+        }
         writeln!(
             f,
             "  queues       HTTP bodies {} MiB, responses {} MiB, disk writes {} MiB",

@@ -161,6 +161,20 @@ impl ResourceSizes {
             quic_windows: memory / 32,
         }
     }
+
+    /// Returns a warning if the node's share of the machine's memory is below `required_bytes`.
+    pub(super) fn memory_warning(&self, required_bytes: u64) -> Option<String> {
+        let share = self.machine.memory_bytes / self.nodes_on_machine as u64;
+        if share >= required_bytes {
+            return None;
+        }
+        Some(format!(
+            "not enough memory: {} MiB per node available, {} MiB required; add memory or run \
+             fewer nodes on this machine",
+            share >> 20,
+            required_bytes >> 20
+        ))
+    }
 }
 
 impl NodeConfig {
@@ -288,6 +302,14 @@ mod tests {
                 assert!(all <= share / 8 * 7, "{s:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_small_share_of_the_memory_gets_a_warning() {
+        let warning = |nodes| choose(GIB, 1, inputs(nodes, GIB)).memory_warning(GIB / 2);
+        assert_eq!(warning(2), None);
+        let warning = warning(24).unwrap();
+        assert!(warning.contains("42 MiB per node"), "{warning}");
     }
 
     #[test]

@@ -110,6 +110,9 @@ fn open_writable(
         on_event,
     )?;
     permissions::warn_if_shared(&checked.own.name, &config.data_dir);
+    if let Some(warning) = checked.memory_warning() {
+        tracing::warn!(node = checked.own.name, "{warning}");
+    }
     let IdentityRecord { first, created } =
         identity::check(&mut storage, checked).map_err(|error| match error {
             IdentityError::Storage(error @ StorageError::Corrupt { .. }) => {
