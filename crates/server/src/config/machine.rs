@@ -96,6 +96,16 @@ pub(crate) fn read_machine_ports(file: &Path) -> Result<Vec<u16>, ConfigError> {
     Ok(ports)
 }
 
+/// Reads the machine's HTTP address from a file. `None` if the file is unreadable or sets none.
+pub(crate) fn read_machine_http(file: &Path) -> Option<SocketAddr> {
+    let (_, setting) = from_file(file)
+        .ok()?
+        .into_iter()
+        .flatten()
+        .find(|(key, _)| *key == "machine_http_listen")?;
+    setting.text.parse().ok()
+}
+
 /// Whether the two addresses cannot be bound at the same time.
 fn is_same_socket(a: SocketAddr, b: SocketAddr) -> bool {
     let is_same_ip = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();

@@ -44,7 +44,7 @@ pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
 pub use machine::MachineAddresses;
-pub(crate) use machine::read_machine_ports;
+pub(crate) use machine::{read_machine_http, read_machine_ports};
 pub use reserve::DiskReserve;
 pub(crate) use shared::read_shared_settings;
 pub use size::parse as parse_size;

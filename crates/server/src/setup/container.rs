@@ -122,7 +122,7 @@ impl Container {
         let _ = fs::remove_file(dir.join("client.toml"));
         let ca = self.authority();
         let layout = &self.files.layout;
-        write_client(dir, ca, OPERATOR, generation, ca.lifetime(), layout)
+        write_client(dir, dir, ca, OPERATOR, generation, ca.lifetime(), layout)
     }
 
     /// Updates the nodes' trusted CAs, and renews each certificate that is due or was signed by

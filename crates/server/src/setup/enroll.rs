@@ -330,7 +330,16 @@ pub fn issue_client(
 ) -> Result<(), InitError> {
     let authority = CertificateAuthority::load(ca)?;
     fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-    write_client(dir, &authority, name, generation, valid, layout)
+    let cluster_dir = ca.parent().unwrap_or(ca);
+    write_client(
+        dir,
+        cluster_dir,
+        &authority,
+        name,
+        generation,
+        valid,
+        layout,
+    )
 }
 
 /// All nodes whose files were created in this cluster directory, in the order of their ids. Empty

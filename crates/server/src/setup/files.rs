@@ -38,6 +38,7 @@ use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
 use super::first_token::{self, TOKEN_FILE};
+use crate::config::read_machine_http;
 
 /// The default certificate lifetime, which equals the CA's. Nothing renews certificates unless a
 /// node has the CA's key, and a long lifetime is better than a cluster whose nodes suddenly reject
@@ -320,10 +321,21 @@ fn quic_listen_address(address: &str) -> String {
     }
 }
 
+/// Returns the URL at which local HTTP clients reach a node: its machine's address if the machine's
+/// file in `cluster_dir` has one on loopback, or else its own.
+pub(super) fn client_url(cluster_dir: &Path, node: &NodeSpec) -> String {
+    let file = cluster_dir.join(format!("{}.toml", node.machine_name()));
+    match read_machine_http(&file) {
+        Some(address) if address.ip().is_loopback() => format!("http://{address}"),
+        _ => format!("http://{}", node.http),
+    }
+}
+
 /// Writes the configuration of a client with a new certificate: `client.toml` and the directory
-/// `client`.
+/// `client`. The machines' files are in `cluster_dir`.
 pub(crate) fn write_client(
     dir: &Path,
+    cluster_dir: &Path,
     authority: &CertificateAuthority,
     name: &str,
     generation: u64,
@@ -339,7 +351,10 @@ pub(crate) fn write_client(
     // addresses in the layout.
     let nodes = layout.nodes();
     let urls: Vec<String> = if nodes.iter().all(|node| is_loopback(&node.quic)) {
-        nodes.iter().map(|n| format!("http://{}", n.http)).collect()
+        nodes
+            .iter()
+            .map(|node| client_url(cluster_dir, node))
+            .collect()
     } else {
         Vec::new()
     };
@@ -381,12 +396,12 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
     };
     let nodes = layout.nodes();
     let region_of_urls = region.unwrap_or(&nodes[0].region);
-    let urls: Vec<&String> = urls
-        .iter()
-        .zip(nodes)
-        .filter(|(_, node)| node.region == region_of_urls)
-        .map(|(url, _)| url)
-        .collect();
+    let mut distinct_urls = Vec::new();
+    for (url, node) in urls.iter().zip(nodes) {
+        if node.region == region_of_urls && !distinct_urls.contains(&url) {
+            distinct_urls.push(url);
+        }
+    }
     let region = match regions.len() {
         0 | 1 => String::new(),
         _ => format!(
@@ -398,7 +413,7 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
             regions.join(", ")
         ),
     };
-    let urls = match &urls[..] {
+    let urls = match &distinct_urls[..] {
         [] => "#urls = [\"https://db.example.org\"]".to_owned(),
         urls => format!("urls = {urls:?}"),
     };

@@ -165,7 +165,15 @@ fn create(
             }
         }
     }
-    write_client(staged, &files.authority, OPERATOR, 0, valid, &files.layout)?;
+    write_client(
+        staged,
+        staged,
+        &files.authority,
+        OPERATOR,
+        0,
+        valid,
+        &files.layout,
+    )?;
     first_token::save(staged, &first_token, &token)?;
     write_json(&staged.join("layout.json"), &files.layout)?;
     fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;

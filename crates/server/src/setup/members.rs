@@ -3,6 +3,7 @@
 //! The running nodes decide who is a member. `members.json` caches their latest response, so that
 //! tools know which nodes they may start while the whole cluster is stopped.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::ops::Range;
@@ -15,9 +16,12 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::files::{InitError, io_error, read_json};
+use super::files::{InitError, client_url, io_error, read_json};
 
 pub(super) const FILE: &str = "members.json";
+
+/// Returns a node's entry in one of the lists of `client.toml`.
+type AddressOf<'a> = &'a dyn Fn(&NodeSpec) -> String;
 
 /// The latest known membership of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -84,9 +88,11 @@ impl Membership {
         }
         let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;
         let old = read_text(&client).map_err(io_error("read", &client))?;
-        let new = membership.update_client(&old, &before).map_err(|error| {
-            InitError::Options(format!("{} is invalid: {error}", client.display()))
-        })?;
+        let new = membership
+            .update_client(dir, &old, &before)
+            .map_err(|error| {
+                InitError::Options(format!("{} is invalid: {error}", client.display()))
+            })?;
         if new != old {
             replace_file_like(&client, &new, &client)?;
         }
@@ -187,7 +193,12 @@ impl Membership {
 
     /// Updates `endpoints` and `urls` in the text of a `client.toml`. Keeps all other text, and the
     /// addresses that belong to no node, such as that of a load balancer.
-    fn update_client(&self, text: &str, before: &Membership) -> Result<String, toml::de::Error> {
+    fn update_client(
+        &self,
+        dir: &Path,
+        text: &str,
+        before: &Membership,
+    ) -> Result<String, toml::de::Error> {
         #[derive(Deserialize)]
         struct EndpointLists {
             endpoints: Spanned<Vec<String>>,
@@ -195,7 +206,7 @@ impl Membership {
         }
         let EndpointLists { endpoints, urls } = toml::from_str(text)?;
         let mut edits: Vec<(Range<usize>, String)> = Vec::new();
-        let moved = self.follow_moves(before, endpoints.get_ref(), |node| node.quic.clone());
+        let moved = self.follow_moves(before, endpoints.get_ref(), &quic_address);
         let new = self.updated_endpoints(&moved);
         if new != *endpoints.get_ref() {
             let lines: String = new
@@ -205,7 +216,8 @@ impl Membership {
             edits.push((endpoints.span(), format!("[\n{lines}]")));
         }
         if let Some(urls) = urls {
-            let new = self.updated_urls(&self.follow_moves(before, urls.get_ref(), url));
+            let moved = self.follow_moves(before, urls.get_ref(), &node_url);
+            let new = self.updated_urls(dir, &moved);
             if new != *urls.get_ref() {
                 edits.push((urls.span(), format!("{new:?}")));
             }
@@ -223,7 +235,7 @@ impl Membership {
         &self,
         before: &Membership,
         list: &[String],
-        address: fn(&NodeSpec) -> String,
+        address: AddressOf<'_>,
     ) -> Vec<String> {
         list.iter()
             .map(|entry| {
@@ -237,7 +249,7 @@ impl Membership {
     /// Returns the updated endpoint list. The CLI uses the region of the first endpoint, so a node
     /// of that region is kept first.
     fn updated_endpoints(&self, old: &[String]) -> Vec<String> {
-        let address = |node: &NodeSpec| node.quic.clone();
+        let address = &quic_address;
         let mut new = self.update_list(old, address, self.members.iter());
         if let Some(first) = old.first().and_then(|first| self.find(first, address)) {
             let same_region = new.iter().position(|entry| {
@@ -252,9 +264,27 @@ impl Membership {
     }
 
     /// Returns the updated URL list. Only nodes of one region that run on this machine are added.
-    fn updated_urls(&self, old: &[String]) -> Vec<String> {
-        let Some(listed) = old.iter().find_map(|entry| self.find(entry, url)) else {
-            return old.to_vec();
+    /// A machine's address replaces those of its nodes.
+    fn updated_urls(&self, dir: &Path, entries: &[String]) -> Vec<String> {
+        let urls: BTreeMap<NodeId, String> = self
+            .members
+            .iter()
+            .chain(&self.removed)
+            .map(|node| (node.id, client_url(dir, node)))
+            .collect();
+        let url = |node: &NodeSpec| urls[&node.id].clone();
+        let mut old = Vec::new();
+        for entry in entries {
+            let entry = match self.find(entry, &node_url) {
+                Some(node) => url(node),
+                None => entry.clone(),
+            };
+            if !old.contains(&entry) {
+                old.push(entry);
+            }
+        }
+        let Some(listed) = old.iter().find_map(|entry| self.find(entry, &url)) else {
+            return old;
         };
         let in_region = self.members.iter().find(|n| n.region == listed.region);
         let region = in_region.or(self.members.first()).map(|node| &node.region);
@@ -262,14 +292,14 @@ impl Membership {
             .members
             .iter()
             .filter(|node| Some(&node.region) == region && is_loopback(&node.quic));
-        self.update_list(old, url, wanted)
+        self.update_list(&old, &url, wanted)
     }
 
     /// Removes the addresses of removed nodes from a list, and appends those of `wanted`.
     fn update_list<'a>(
         &self,
         old: &[String],
-        address: fn(&NodeSpec) -> String,
+        address: AddressOf<'_>,
         wanted: impl Iterator<Item = &'a NodeSpec>,
     ) -> Vec<String> {
         let mut list = old.to_vec();
@@ -286,13 +316,17 @@ impl Membership {
     }
 
     /// The node with this address. A member may have taken over the address of a removed node.
-    fn find(&self, entry: &str, address: fn(&NodeSpec) -> String) -> Option<&NodeSpec> {
+    fn find(&self, entry: &str, address: AddressOf<'_>) -> Option<&NodeSpec> {
         let mut all = self.members.iter().chain(&self.removed);
         all.find(|node| address(node) == entry)
     }
 }
 
-fn url(node: &NodeSpec) -> String {
+fn quic_address(node: &NodeSpec) -> String {
+    node.quic.clone()
+}
+
+fn node_url(node: &NodeSpec) -> String {
     format!("http://{}", node.http)
 }
 
@@ -375,6 +409,34 @@ mod tests {
         assert_eq!(members(&both), [2, 3].into());
         assert_eq!(members(&[response("node-3", &first)]), [2, 3].into());
         assert_eq!(members(&[]), [2, 3].into());
+    }
+
+    #[test]
+    fn client_toml_lists_machine_addresses() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = InitOptions {
+            nodes: 8,
+            nodes_per_machine: 2,
+            ..InitOptions::default()
+        };
+        init(dir.path(), &options).unwrap();
+        let assert_ports = |ports: &[u16]| {
+            let urls: Vec<String> = ports
+                .iter()
+                .map(|port| format!("http://127.0.0.1:{port}"))
+                .collect();
+            let text = fs::read_to_string(dir.path().join("client.toml")).unwrap();
+            assert!(text.contains(&format!("\nurls = {urls:?}\n")), "{text}");
+        };
+        assert_ports(&[7400, 7399, 7398, 7397]);
+
+        // A machine stays in the list until its last node has left.
+        let first: Layout = read_json(&dir.path().join("layout.json")).unwrap();
+        let second = without(&first, 1);
+        Membership::update(dir.path(), &[response("node-3", &second)]).unwrap();
+        assert_ports(&[7400, 7399, 7398, 7397]);
+        Membership::update(dir.path(), &[response("node-3", &without(&second, 2))]).unwrap();
+        assert_ports(&[7399, 7398, 7397]);
     }
 
     #[test]
