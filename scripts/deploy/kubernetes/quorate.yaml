@@ -45,11 +45,14 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: *labels
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector:
-            matchLabels: *labels
+      # Quorate treats each pod as a machine, so two pods on one worker could hold two replicas of
+      # a key. A pod without a worker of its own stays pending.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: *labels
       initContainers:
         # Creates the nodes' files in an empty volume, and lets the nodes join. Later it renews the
         # certificates that are due. Only this container has the CA's key.
