@@ -2,15 +2,17 @@
 //! describe.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{self, PathBuf};
 use std::sync::Arc;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, future};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreScheme};
 use url::Url;
+use walkdir::WalkDir;
 
 use crate::error::Error;
 
@@ -49,7 +51,8 @@ pub(crate) struct Storage {
     /// Names the variables that are set without effect, for error messages. Empty if there are
     /// none.
     pub(crate) hint: String,
-    is_directory: bool,
+    /// `None` for object storage.
+    directory: Option<PathBuf>,
 }
 
 impl Storage {
@@ -58,25 +61,29 @@ impl Storage {
             bulk_client: Arc::clone(&client),
             client,
             hint: String::new(),
-            is_directory: false,
+            directory: None,
         }
     }
 
     pub(crate) fn open(location: &str, variables: &Variables) -> Result<Storage, Error> {
         let opened = match local_directory(location) {
             Some(path) if !path.is_dir() => Err("no such directory".to_owned()),
-            Some(path) => LocalFileSystem::new_with_prefix(path)
-                .map(|directory| directory.with_fsync(true).with_automatic_cleanup(true))
-                .map(|directory| Storage {
-                    is_directory: true,
-                    ..Storage::new(Arc::new(directory))
-                })
-                .map_err(|error| error.to_string()),
+            Some(path) => Storage::open_directory(path).map_err(|error| error.to_string()),
             None => Storage::open_url(location, variables),
         };
         opened.map_err(|reason| Error::Destination {
             given: redact_location(location),
             reason,
+        })
+    }
+
+    fn open_directory(path: PathBuf) -> Result<Storage, StoreError> {
+        let client = LocalFileSystem::new_with_prefix(&path)?
+            .with_fsync(true)
+            .with_automatic_cleanup(true);
+        Ok(Storage {
+            directory: Some(path),
+            ..Storage::new(Arc::new(client))
         })
     }
 
@@ -104,16 +111,16 @@ impl Storage {
             client: connect("30s")?,
             bulk_client: connect("1d")?,
             hint,
-            is_directory: false,
+            directory: None,
         })
     }
 
     /// Lists up to `limit` objects under `folder`.
     ///
-    /// `object_store` rejects names with an empty segment or a control character, which only
-    /// foreign objects have. In a directory, they are skipped. In object storage, such a name fails
-    /// its whole page, so ignoring the error would hide backups. Only the names that sort before
-    /// all of ours can be skipped there, such as `FOLDER//notes.txt`.
+    /// `object_store` ends a listing at a name with an empty segment or a control character, which
+    /// only foreign objects have. Ignoring that error would hide backups, so the listing is
+    /// repeated without them. In object storage, that works only for names that sort before all of
+    /// ours, such as `FOLDER//notes.txt`.
     pub(crate) async fn list(
         &self,
         folder: &Path,
@@ -122,15 +129,20 @@ impl Storage {
         let listed = self
             .client
             .list(Some(folder))
-            .filter(|entry| {
-                let is_invalid = matches!(entry, Err(StoreError::InvalidPath { .. }));
-                future::ready(!(self.is_directory && is_invalid))
-            })
             .take(limit)
             .try_collect()
             .await;
         if !matches!(listed, Err(StoreError::InvalidPath { .. })) {
             return listed;
+        }
+        if let Some(root) = self.directory.clone() {
+            let folder = root.join(folder.as_ref());
+            return tokio::task::spawn_blocking(move || list_valid_files(&root, &folder, limit))
+                .await?
+                .map_err(|error| StoreError::Generic {
+                    store: "LocalFileSystem",
+                    source: Box::new(error),
+                });
         }
         // Our names start with a digit or a letter, and have more than one character.
         let offset = folder.clone().join("0");
@@ -166,6 +178,42 @@ impl Storage {
             &*self.bulk_client
         }
     }
+}
+
+/// Lists up to `limit` files under `folder` whose paths from `root` are valid object names.
+fn list_valid_files(
+    root: &path::Path,
+    folder: &path::Path,
+    limit: usize,
+) -> io::Result<Vec<ObjectMeta>> {
+    let mut files = Vec::new();
+    for entry in WalkDir::new(folder).follow_links(true) {
+        let found = entry.and_then(|entry| Ok((entry.metadata()?, entry.into_path())));
+        let (metadata, path) = match found.map_err(io::Error::from) {
+            Ok(found) => found,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(error),
+        };
+        let name = path.strip_prefix(root).ok().and_then(path::Path::to_str);
+        // `object_store` writes to a temporary file, such as `NAME#1`.
+        if let Some(name) = name
+            && metadata.is_file()
+            && !name.contains('#')
+            && let Ok(location) = Path::parse(name)
+        {
+            files.push(ObjectMeta {
+                location,
+                last_modified: metadata.modified()?.into(),
+                size: metadata.len(),
+                e_tag: None,
+                version: None,
+            });
+        }
+        if files.len() == limit {
+            break;
+        }
+    }
+    Ok(files)
 }
 
 fn connect(

@@ -68,16 +68,6 @@ impl FaultInjector {
         {
             return Err(store_error(io::Error::other("InvalidObjectState")));
         }
-        if let Some(retained) = &mut *self.retained.lock().unwrap() {
-            let is_denied = match doing.split_once(' ') {
-                Some(("write", path)) => !retained.insert(path.to_owned()),
-                Some(("delete", path)) => retained.contains(path),
-                _ => false,
-            };
-            if is_denied {
-                return Err(store_error(io::Error::other("retentionPolicyNotMet")));
-            }
-        }
         let fault = {
             let mut next = self.next.lock().unwrap();
             match &mut *next {
@@ -89,6 +79,18 @@ impl FaultInjector {
                 None => None,
             }
         };
+        if let Some(retained) = &mut *self.retained.lock().unwrap()
+            && fault.is_none()
+        {
+            let is_denied = match doing.split_once(' ') {
+                Some(("write", path)) => !retained.insert(path.to_owned()),
+                Some(("delete", path)) => retained.contains(path),
+                _ => false,
+            };
+            if is_denied {
+                return Err(store_error(io::Error::other("retentionPolicyNotMet")));
+            }
+        }
         match fault {
             None => work.await,
             Some(Fault::Hangs) => std::future::pending().await,
