@@ -171,7 +171,7 @@ fn parse_bound(text: &str) -> Option<Option<usize>> {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::{Method, Request};
+    use axum::http::Request;
 
     use super::*;
 
