@@ -25,7 +25,7 @@ find_obstacles() {
     grep -qs ' lo$' /proc/net/if_inet6 || skip "needs IPv6" ipv6
     # Debian 12 has no packages of these programs.
     has micromamba || skip "needs micromamba" \
-        lint/actionlint redis/valkey kubernetes dependencies advisories
+        lint/actionlint redis/valkey kubernetes dependencies advisories object-storage
     has micromamba || [ -x "${LLVM_PROFDATA:-$(rustup_profdata)}" ] ||
         skip "needs micromamba or rustup's llvm-tools" package install clients kubernetes
     if will_run valkey-suite && ! scripts/checks/valkey-suite --fetch; then
@@ -42,7 +42,7 @@ find_obstacles() {
 # A new installation of Python may be too old as well, so this comes after it.
 check_python() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        skip "needs Python 3.11 or newer" redis http-api examples
+        skip "needs Python 3.11 or newer" redis http-api examples object-storage
 }
 
 install_missing() {
@@ -86,14 +86,14 @@ install_nextest() {
 
 # The Node.js of most distributions is too old.
 install_nodejs() {
-    will_run redis http-api console || return 0
+    will_run redis http-api console object-storage || return 0
     if has npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'; then
         return
     elif has micromamba; then
         install_programs "$target/nodejs" nodejs=26
         PATH=$target/nodejs/bin:$PATH
     else
-        skip "needs Node.js 26 or newer, or micromamba" redis http-api console
+        skip "needs Node.js 26 or newer, or micromamba" redis http-api console object-storage
     fi
 }
 
