@@ -1,11 +1,4 @@
 //! Erasure, which removes deleted values from the files of all nodes.
-//!
-//! A client runs [`ErasureStep::Drain`] on every node, until all of them also report the same
-//! bucket table. It then repairs all partitions, so that every replica has every delete. Finally it
-//! runs [`ErasureStep::Prune`] on every node, and [`ErasureStep::Compact`] on one machine at a time.
-//! The erasure is complete if all responses had the same layout version.
-//!
-//! Nodes keep the progress only in memory. After a restart, the next poll starts the step again.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +6,13 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 
 /// Starts a step of an erasure on the receiving node, or polls it. Requires feature level 2.
+///
+/// A client runs [`ErasureStep::Drain`] on every node, until all of them also report the same
+/// bucket table. It then repairs all partitions, so that every replica has every delete. Finally it
+/// runs [`ErasureStep::Prune`] on every node, and [`ErasureStep::Compact`] on one machine at a
+/// time. The erasure is complete if all responses had the same layout version.
+///
+/// Nodes keep the progress only in memory. After a restart, the next poll starts the step again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ErasureRequest {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_client::{Error, Kind, Object, RejectionKind, Session, Ttl};
+use quorate_client::{Error, Kind, Object, RejectionKind, RemainingTtl, Session, Ttl};
 use quorate_testing::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -183,6 +183,38 @@ async fn ensure_creates_a_bucket_or_changes_it() -> Result {
     ] {
         assert_eq!(error.rejection(), Some(RejectionKind::BucketNotFound));
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prefix_is_counted_and_deleted() -> Result {
+    let cluster = Cluster::start(3);
+    let bucket = cluster.client().bucket("b");
+    for number in 0..100 {
+        bucket.put(format!("a/{number}"), "x").await?;
+    }
+    bucket.put("a0", "kept").await?;
+    assert_eq!(bucket.keys().prefix("a/").page_size(7).count().await?, 100);
+    let empty = bucket.delete_prefix("").await;
+    assert!(matches!(empty, Err(Error::InvalidRequest { .. })));
+    assert_eq!(bucket.delete_prefix("a/").w("all").await?, 100);
+    assert_eq!(bucket.delete_prefix("a/").await?, 0);
+    assert_eq!(bucket.keys().await?, ["a0"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_ttl_tells_missing_keys_from_lasting_ones() -> Result {
+    let cluster = Cluster::start(3);
+    let bucket = cluster.client().bucket("b");
+    assert_eq!(bucket.ttl("k").await?, None);
+    bucket.put("k", "x").await?;
+    assert_eq!(bucket.ttl("k").await?, Some(RemainingTtl::Unlimited));
+    bucket.expire("k", Duration::from_secs(3_600)).await?;
+    let Some(RemainingTtl::Limited(left)) = bucket.ttl("k").await? else {
+        panic!("the key has no TTL");
+    };
+    assert!((3_000..=3_600).contains(&left.as_secs()), "{left:?}");
     Ok(())
 }
 

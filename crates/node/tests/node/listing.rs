@@ -572,3 +572,24 @@ proptest! {
         }
     }
 }
+
+/// Each page has two values. A replica that sends only digests used to read all remaining ones.
+#[test]
+fn a_page_of_large_values_reads_few_others() {
+    const VALUE_BYTES: usize = 10_000;
+    let mut c = Cluster::of(3);
+    for number in 0..300 {
+        c.store(0, put(&format!("{number:03}"), &"v".repeat(VALUE_BYTES)));
+    }
+    let read_bytes = |c: &Cluster| c.disks.iter().map(|disk| disk.read_bytes()).sum::<u64>();
+    let before = read_bytes(&c);
+    let request = Request::List(ListRequest {
+        values: true,
+        bytes_max: 2 * VALUE_BYTES as u32,
+        ..list("", 1_000)
+    });
+    assert_eq!(c.call_and_wait(0, request).listing().keys, ["000", "001"]);
+    let values_read = (read_bytes(&c) - before) as usize / VALUE_BYTES;
+    assert!(values_read < 60, "{values_read}");
+    assert_eq!(keys(&mut c, 0, all()).len(), 300);
+}

@@ -2,7 +2,7 @@
 
 use quorate_node::{Caller, Limits};
 use quorate_protocol::{
-    LifecycleState, Rejection, RepairRequest, RepairSummary, Request, Response,
+    BucketAction, LifecycleState, Rejection, RepairRequest, RepairSummary, Request, Response,
 };
 
 use crate::harness::*;
@@ -196,4 +196,19 @@ fn a_loss_reported_at_the_start_is_recorded_after_a_sync() {
     }
     c.run_in_steps(600 * MS, MS);
     assert_eq!(c.nodes[1].maintenance_status().recovering, 0);
+}
+
+#[test]
+fn a_repair_skips_a_keyspace_that_a_restarted_node_has_forgotten() {
+    let mut c = hourly(3);
+    let changes = properties(|p| p.keyspace = Some("other".to_owned()));
+    c.call_and_wait(0, bucket("other", BucketAction::Create(changes)));
+    c.run_for(3 * SECOND);
+    c.call_and_wait(0, bucket("other", BucketAction::Drop));
+    c.run_for(3 * SECOND);
+    c.reboot(1);
+    c.run_for(5 * SECOND);
+    let asked = repair(&mut c, 0, 0);
+    c.run_in_steps(5 * SECOND, 10 * MS);
+    assert_eq!(repair_result(&c, asked).unfinished, [""; 0]);
 }
