@@ -260,7 +260,11 @@ async fn run(
             }
         }
         for backup in &pruned.backups {
-            if !options.at_once {
+            // An interrupted prune may have saved it, and the storage may forbid an overwrite.
+            let is_saved = in_grace_period
+                .iter()
+                .any(|it| path_of(it) == path_of(backup));
+            if !options.at_once && !is_saved {
                 backup.clone().save(repository, DELETED).await?;
             }
             repository.delete(&path_of(backup)).await?;

@@ -358,9 +358,11 @@ impl Case {
         false
     }
 
-    /// Whether RFC 9110 demands that the route ignores this input, unless there is a range.
+    /// Whether RFC 9110 demands that the route ignores this input, unless it is a get of a range.
     fn needs_range(&self, input: &Input) -> bool {
-        input.name == "if-range" && self.declared.contains(&input.name)
+        let is_head = self.method == "HEAD";
+        (input.name == "if-range" || (is_head && input.name == "range"))
+            && self.declared.contains(&input.name)
     }
 
     fn name(&self, inputs: &[&Input]) -> String {

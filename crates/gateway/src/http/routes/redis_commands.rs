@@ -56,6 +56,7 @@ pub(crate) fn parse(json: Json) -> Result<KeyCommand, Problem> {
         );
         return Err(Problem::new(ProblemKind::NotSupported, detail));
     }
+    check_unconditional(name, arguments)?;
     // The key is in the path, so an empty one takes its position.
     let mut argv = vec![from_text(name), Bytes::new()];
     argv.extend(arguments.iter().map(String::as_str).map(from_text));
@@ -67,6 +68,28 @@ pub(crate) fn parse(json: Json) -> Result<KeyCommand, Problem> {
         .next()
         .expect("every allowed command has one key");
     Ok(key_command)
+}
+
+/// Rejects the options that make a command conditional, because only its reply would tell whether
+/// it has written.
+fn check_unconditional(name: &str, arguments: &[String]) -> Result<(), Problem> {
+    let options = match name.to_ascii_uppercase().as_str() {
+        "SET" => arguments.get(1..).unwrap_or_default(),
+        "ZADD" => {
+            let first_score = arguments.iter().position(|it| it.parse::<f64>().is_ok());
+            &arguments[..first_score.unwrap_or(0)]
+        }
+        _ => &[],
+    };
+    for option in options.iter().map(|option| option.to_ascii_uppercase()) {
+        if matches!(option.as_str(), "NX" | "XX" | "GT" | "LT" | "IFEQ") {
+            let detail = format!(
+                "Redis option {option} not supported over HTTP; use If-Match or If-None-Match."
+            );
+            return Err(Problem::new(ProblemKind::NotSupported, detail));
+        }
+    }
+    Ok(())
 }
 
 /// Runs a command on the key.
@@ -162,4 +185,23 @@ fn check_replies(encoded: &Bytes) -> Result<(), Problem> {
     };
     let detail = format!("Redis command failed: {}.", error.message());
     Err(Problem::new(kind, detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn options_whose_outcome_only_the_reply_shows_are_rejected() {
+        let parse_line = |line: &str| parse(json!({"redis": line.split(' ').collect::<Vec<_>>()}));
+        for line in ["SET me nx", "set me EX 5 XX", "ZADD CH GT 1 a"] {
+            let problem = parse_line(line).expect_err(line);
+            assert_eq!(problem.kind(), ProblemKind::NotSupported);
+        }
+        for line in ["SET NX", "SET v KEEPTTL GET", "ZADD 1 NX", "SADD NX XX"] {
+            assert!(parse_line(line).is_ok(), "{line}");
+        }
+    }
 }

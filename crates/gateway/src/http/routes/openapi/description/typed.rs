@@ -186,8 +186,8 @@ struct MapOperation {
 }
 
 /// A command on a Redis value. An error reply, such as `WRONGTYPE`, is returned as status `409`.
-/// Other replies are discarded, so use `If-Match` or `If-None-Match` instead of `NX` and `XX`. Not
-/// supported in batches, or with `ttl`, `ttl_if_new` or `return_body`.
+/// Other replies are discarded, so options such as `NX` are rejected: use `If-Match` or
+/// `If-None-Match`. Not supported in batches, or with `ttl`, `ttl_if_new` or `return_body`.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({"redis": ["HSET", "name", "Ada"]})))]
