@@ -5,7 +5,7 @@ use quorate_protocol::{KeyResponse, Rejection, ReplicaRequest, Request, Response
 use super::table::by_variant;
 
 /// The names of all requests, as in [`Request::name`].
-pub(super) const OPERATIONS: [&str; 16] = [
+pub(super) const OPERATIONS: [&str; 17] = [
     "get",
     "put",
     "delete",
@@ -22,6 +22,7 @@ pub(super) const OPERATIONS: [&str; 16] = [
     "apply",
     "layouts",
     "set_throttle",
+    "erase",
 ];
 pub(super) const OUTCOMES: [&str; 4] = ["ok", "not_found", "rejected", "quorum_timeout"];
 
