@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_tests::{Cluster, http};
+use quorate_tests::{Cluster, RedisClient, http};
 use serde_json::{Value as Json, json};
 
 /// Imports `count` keys `acme/N` with 100 bytes each, and the key `acme2`.
@@ -48,6 +48,9 @@ fn the_command_line_counts_and_deletes_a_prefix() {
     let _ = cluster.cli(&["delete-prefix", "b", "", "--yes"]).expect(2);
     let unconfirmed = cluster.cli(&["delete-prefix", "b", "acme/"]).expect(2);
     assert!(unconfirmed.stderr.contains("would delete 150 keys"));
+    let _ = cluster
+        .cli(&["delete-prefix", "typo", "a", "--yes"])
+        .expect(3);
     assert_eq!(count(&cluster, "b", ""), 151);
     for expected in [150, 0] {
         let deleted = cluster.ok(&["delete-prefix", "b", "acme/", "--yes", "-o", "json"]);
@@ -87,6 +90,37 @@ fn http_counts_and_deletes_a_prefix() {
     assert_eq!(delete("prefix=acme/&confirm=b&w=all").1["count"], 150);
     assert_eq!(delete("prefix=acme/&confirm=b").1["count"], 0);
     assert_eq!(counted("")["count"], 1);
+}
+
+#[test]
+fn a_prefix_includes_the_binary_keys_of_a_redis_database() {
+    let (cluster, addresses) = Cluster::start_for_redis(1, |_| {});
+    let mut redis = RedisClient::connect(&addresses[0]);
+    let mut store = || {
+        for key in [&b"acme/1"[..], b"acme/\xff", b"acme2\xff"] {
+            redis.call(&[&b"SET"[..], key, b"v"]);
+        }
+    };
+    store();
+    assert_eq!(count(&cluster, "redis-0", "acme/"), 2);
+    cluster.ok(&["delete-prefix", "redis-0", "acme/", "--yes"]);
+    assert_eq!(count(&cluster, "redis-0", ""), 1);
+
+    store();
+    let first = request(&cluster, "GET", "redis-0/count?prefix=acme/&limit=1").1;
+    let after = first["next"].as_str().unwrap();
+    let rest = request(
+        &cluster,
+        "GET",
+        &format!("redis-0/count?prefix=acme/&after={after}"),
+    );
+    assert_eq!(rest.1, json!({"count": 1, "next": null}));
+    request(
+        &cluster,
+        "POST",
+        "redis-0/delete-prefix?prefix=acme/&confirm=redis-0",
+    );
+    assert_eq!(count(&cluster, "redis-0", ""), 1);
 }
 
 #[test]

@@ -192,7 +192,7 @@ fn client_imports_follow_the_layers() {
         "fencing options stream",
         "bucket_properties listing watch writes",
         "reads",
-        "crdt json lock prefix_delete",
+        "crdt json lock prefixes",
         "value_path",
         "counter",
         "batch handles",

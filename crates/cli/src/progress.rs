@@ -67,10 +67,10 @@ impl RunProgress {
 
     /// Like [`RunProgress::start`], for items without a size.
     pub(crate) fn start_counting(noun: &'static str, total: Option<u64>) -> RunProgress {
-        RunProgress {
-            has_bytes: false,
-            ..RunProgress::start(noun, total, None)
-        }
+        let mut progress = RunProgress::start(noun, total, None);
+        progress.has_bytes = false;
+        progress.show(0, 0, total);
+        progress
     }
 
     /// Sets the number of items that are done, and prints a line if one is due.

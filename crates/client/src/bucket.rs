@@ -9,7 +9,7 @@ use crate::client::Client;
 ///   [`update_json`](Self::update_json)
 /// - CRDTs: [`counter`](Self::counter), [`set`](Self::set), [`map`](Self::map)
 /// - Several keys: [`get_all`](Self::get_all), [`keys`](Self::keys), [`range`](Self::range),
-///   [`batch`](Self::batch), [`delete_prefix`](Self::delete_prefix)
+///   [`batch`](Self::batch), [`count`](Self::count), [`delete_prefix`](Self::delete_prefix)
 /// - Coordination: [`lock`](Self::lock), [`watch`](Self::watch), [`mirror`](Self::mirror)
 ///
 /// [Options](crate#request-options) such as `r` and `timeout` are set per request. To create or

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_core::Stream;
 use quorate_protocol::{
-    Backoff, KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, ListRequest, Listing, Request, Response,
+    Backoff, KeyContent, LIST_KEYS_DEFAULT, ListRequest, Listing, Request, Response,
 };
 use serde::de::DeserializeOwned;
 
@@ -119,31 +119,6 @@ fn decode_entry(key: String, content: Option<KeyContent>) -> Result<Entry, Error
         write: false,
     })?;
     Entry::new(key, content)
-}
-
-impl Range<String> {
-    /// Counts the keys. This reads all of them, but not their values.
-    ///
-    /// ```no_run
-    /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// let count = orders.keys().prefix("acme/").count().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// The first error of the scan.
-    pub async fn count(mut self) -> Result<u64, Error> {
-        if !self.builder.options_set().contains(&"page_size") {
-            self.builder.request.limit = LIST_KEYS_MAX;
-        }
-        let mut count = 0;
-        while self.try_next().await?.is_some() {
-            count += 1;
-        }
-        Ok(count)
-    }
 }
 
 impl Range<Entry> {

@@ -194,7 +194,7 @@ async fn a_prefix_is_counted_and_deleted() -> Result {
         bucket.put(format!("a/{number}"), "x").await?;
     }
     bucket.put("a0", "kept").await?;
-    assert_eq!(bucket.keys().prefix("a/").page_size(7).count().await?, 100);
+    assert_eq!(bucket.count("a/").r("all").await?, 100);
     let empty = bucket.delete_prefix("").await;
     assert!(matches!(empty, Err(Error::InvalidRequest { .. })));
     assert_eq!(bucket.delete_prefix("a/").w("all").await?, 100);

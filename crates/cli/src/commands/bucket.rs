@@ -363,7 +363,10 @@ fn remark_if_closed(bucket: &BucketDescription) {
 
 /// Describes a bucket, and fails if it does not exist. The check is needed because nodes return
 /// default properties for any bucket name.
-async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescription, Failure> {
+pub(super) async fn describe_existing(
+    client: &Client,
+    name: &str,
+) -> Result<BucketDescription, Failure> {
     let bucket = client
         .bucket(name)
         .manage(BucketAction::Show)

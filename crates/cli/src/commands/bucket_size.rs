@@ -2,20 +2,21 @@
 //!
 //! A small bucket is counted. In a larger one, keys are spread evenly over the partitions, so a few
 //! partitions are counted. That does not hold for a bucket with groups, which is counted whole. The
-//! mean size comes from a few of the counted keys.
+//! mean size comes from the values of the counted keys, up to a limit.
 
 use quorate_client::internal::Content;
-use quorate_client::{Bucket, Client, Entry, Error};
-use quorate_protocol::{BucketDescription, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX};
+use quorate_client::{Client, Entry, Error, Range};
+use quorate_protocol::{BucketDescription, LIST_KEYS_MAX};
 use quorate_ring::Partition;
 use serde::Serialize;
 
 /// Partitions are counted until they have this many keys, for a standard error of 2 %.
-const SAMPLE_KEYS_MIN: usize = 2_500;
+const SAMPLE_KEYS_MIN: u64 = 2_500;
 /// A count ends here, so that the estimate takes at most a few seconds.
 const COUNT_MAX: u64 = 500_000;
-/// The number of values that are read for their size.
-const SAMPLE_VALUES_MAX: usize = 64;
+/// No further values are read for their size after this many keys, or this many bytes.
+const SAMPLE_VALUES_MAX: u64 = 10_000;
+const SAMPLE_BYTES_MAX: u64 = 16 << 20;
 
 /// The estimated size of a bucket.
 #[derive(Serialize)]
@@ -33,51 +34,63 @@ pub(super) async fn estimate(
     description: &BucketDescription,
 ) -> Result<BucketSize, Error> {
     let bucket = client.bucket(&description.name);
-    let keys = || bucket.keys().page_size(LIST_KEYS_MAX);
     let has_groups = description.group_by.is_some();
     let limit = if has_groups {
         COUNT_MAX
     } else {
         LIST_KEYS_MAX.into()
     };
-    let mut sample = keys().limit(limit).await?;
-    let mut estimated_keys = sample.len() as u64;
+    let mut estimated_keys = count(bucket.keys(), limit).await?;
     let mut is_lower_bound = estimated_keys == limit;
+    let mut sample = ValueSample::default();
     if is_lower_bound && !has_groups {
-        sample.clear();
         let partitions = client.layout().partitions();
         let mut counted = 0;
-        while counted < partitions && sample.len() < SAMPLE_KEYS_MIN {
-            let partition = keys().partition(Partition(counted));
-            let found = partition.limit(COUNT_MAX).await?;
-            is_lower_bound = found.len() as u64 == COUNT_MAX;
-            sample.extend(found);
+        let mut keys = 0;
+        while counted < partitions && keys < SAMPLE_KEYS_MIN {
+            let partition = Partition(counted);
+            let found = count(bucket.keys().partition(partition), COUNT_MAX).await?;
+            sample.add(bucket.range().partition(partition)).await?;
+            is_lower_bound = found == COUNT_MAX;
+            keys += found;
             counted += 1;
         }
-        estimated_keys = sample.len() as u64 * u64::from(partitions) / u64::from(counted);
+        estimated_keys = keys * u64::from(partitions) / u64::from(counted);
+    } else {
+        sample.add(bucket.range()).await?;
     }
+    let estimated_bytes = (estimated_keys * sample.bytes).checked_div(sample.keys);
     Ok(BucketSize {
         estimated_keys,
-        estimated_bytes: estimated_keys * mean_bytes(&bucket, &sample).await?,
+        estimated_bytes: estimated_bytes.unwrap_or(0),
         is_lower_bound,
     })
 }
 
-/// Returns the mean size of a key with its value, from evenly spaced keys.
-async fn mean_bytes(bucket: &Bucket, keys: &[String]) -> Result<u64, Error> {
-    let step = keys.len().div_ceil(SAMPLE_VALUES_MAX).max(1);
-    let mut count = 0;
-    let mut bytes = 0;
-    for key in keys.iter().step_by(step) {
-        if let Some(entry) = bucket.get_entry(key).await? {
-            count += 1;
-            bytes += entry_bytes(entry);
+async fn count(keys: Range<String>, limit: u64) -> Result<u64, Error> {
+    let found = keys.page_size(LIST_KEYS_MAX).limit(limit).await?;
+    Ok(found.len() as u64)
+}
+
+/// The total size of some keys with their values.
+#[derive(Default)]
+struct ValueSample {
+    keys: u64,
+    bytes: u64,
+}
+
+impl ValueSample {
+    /// Adds the first entries of a range, until the sample is large enough.
+    async fn add(&mut self, mut entries: Range<Entry>) -> Result<(), Error> {
+        while self.keys < SAMPLE_VALUES_MAX
+            && self.bytes < SAMPLE_BYTES_MAX
+            && let Some(entry) = entries.try_next().await?
+        {
+            self.keys += 1;
+            self.bytes += entry_bytes(entry) as u64;
         }
-        if bytes > 4 * LIST_VALUE_BYTES_MAX {
-            break;
-        }
+        Ok(())
     }
-    Ok(bytes.checked_div(count).unwrap_or(0) as u64)
 }
 
 fn entry_bytes(entry: Entry) -> usize {

@@ -1,7 +1,7 @@
 //! `quorate count`
 
-use quorate_client::Range;
-use quorate_protocol::{LIST_KEYS_MAX, Options};
+use quorate_client::CountRequest;
+use quorate_protocol::Options;
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -36,12 +36,9 @@ impl CountArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let count = runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
-            let keys = bucket
-                .keys()
-                .prefix(&self.prefix)
-                .options(self.read.into_options(Options::default()))
-                .timeout(self.timeout.timeout);
-            count_with_progress(keys).await
+            let options = self.read.into_options(Options::default());
+            let count = bucket.count(&self.prefix).options(options);
+            count_with_progress(count.timeout(self.timeout.timeout)).await
         })?;
         match format {
             Format::Json => output::json(&json!({ "bucket": self.bucket, "count": count })),
@@ -50,21 +47,10 @@ impl CountArgs {
     }
 }
 
-/// Like [`Range::count`], with a progress display.
-pub(super) async fn count_with_progress(keys: Range<String>) -> Result<u64, Failure> {
-    let mut keys = keys.page_size(LIST_KEYS_MAX);
+/// Runs a count with a progress display.
+pub(super) async fn count_with_progress(count: CountRequest<'_>) -> Result<u64, Failure> {
     let mut progress = RunProgress::start_counting("keys counted", None);
-    let mut count = 0;
-    let result = loop {
-        match keys.try_next().await {
-            Ok(Some(_)) => count += 1,
-            Ok(None) => break Ok(count),
-            Err(error) => break Err(Failure::from_client_error(&error)),
-        }
-        if keys.is_page_end() {
-            progress.show_count(count);
-        }
-    };
+    let result = count.on_progress(|count| progress.show_count(count)).await;
     progress.finish();
-    result
+    result.map_err(|error| Failure::from_client_error(&error))
 }

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal};
 use quorate_protocol::{Options, escape};
 use serde_json::json;
 
+use super::bucket::describe_existing;
 use super::count::count_with_progress;
 use crate::failure::Failure;
 use crate::hints::error_message;
@@ -53,9 +54,13 @@ impl DeletePrefixArgs {
         let reads = self.read.into_options(Options::default());
         // Ask between two connections, because a connection is not kept alive during the prompt.
         let count = runtime::block_on(async {
-            let bucket = self.cluster.connect().await?.bucket(&self.bucket);
-            let keys = bucket.keys().prefix(&self.prefix).options(reads);
-            count_with_progress(keys.timeout(self.timeout.timeout)).await
+            let client = self.cluster.connect().await?;
+            describe_existing(&client, &self.bucket).await?;
+            let count = client
+                .bucket(&self.bucket)
+                .count(&self.prefix)
+                .options(reads);
+            count_with_progress(count.timeout(self.timeout.timeout)).await
         })?;
         let mut deleted = 0;
         if count > 0 {
@@ -104,6 +109,9 @@ impl DeletePrefixArgs {
             .await;
         progress.finish();
         result.map_err(|error| {
+            if deleted == 0 {
+                return Failure::from_client_error(&error);
+            }
             Failure::new(format!(
                 "{}\nat least {deleted} of {expected} keys were deleted; repeat the command for \
                  the others",

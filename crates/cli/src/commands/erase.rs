@@ -34,7 +34,7 @@ const REMAINS: [(&str, &str); 6] = [
     ),
     (
         "concurrent_fields",
-        "Redis fields that a concurrent write hides, while parts of their key have different TTLs",
+        "the losing values of concurrent writes to a map register or a Redis field",
     ),
     (
         "expired_values",
@@ -79,7 +79,7 @@ impl EraseArgs {
             let erasure = Erasure { client, layout };
             erasure.run().await.map_err(|reason| {
                 Failure::new(format!(
-                    "erasure incomplete: {reason}; check `quorate status`, and repeat the command"
+                    "erasure incomplete: {reason}; fix the cause, and repeat the command"
                 ))
             })?;
             Ok((began_ms, erasure.layout.nodes().len()))

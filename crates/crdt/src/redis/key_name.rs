@@ -14,13 +14,32 @@ const MARK: &str = "\\x";
 pub fn to_text(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && !text.starts_with(MARK) => text.to_owned(),
-        _ => bytes.iter().fold(MARK.to_owned(), |mut text, byte| {
-            for digit in [byte >> 4, byte & 15] {
-                text.push(char::from_digit(digit.into(), 16).expect("a digit"));
-            }
-            text
-        }),
+        _ => escape(bytes),
     }
+}
+
+fn escape(bytes: &[u8]) -> String {
+    bytes.iter().fold(MARK.to_owned(), |mut text, byte| {
+        for digit in [byte >> 4, byte & 15] {
+            text.push(char::from_digit(digit.into(), 16).expect("a digit"));
+        }
+        text
+    })
+}
+
+/// Returns the prefixes, in ascending order, that select all Redis keys that begin with `prefix`.
+/// A key with binary data is escaped as a whole, so it needs a prefix of its own. No key has more
+/// than `key_bytes_max` bytes as text.
+#[must_use]
+pub fn text_prefixes(prefix: &str, key_bytes_max: usize) -> Vec<String> {
+    let mut prefixes = vec![prefix.to_owned()];
+    let escaped = escape(prefix.as_bytes());
+    let is_covered = prefix.starts_with(MARK) || escaped.starts_with(prefix);
+    if !is_covered && escaped.len() <= key_bytes_max {
+        prefixes.push(escaped);
+        prefixes.sort();
+    }
+    prefixes
 }
 
 /// Decodes the output of [`to_text`]. Text that is not a valid escape is returned unchanged.
@@ -53,6 +72,15 @@ fn parse_hex_byte(digits: &[u8]) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_selects_binary_keys_once() {
+        assert_eq!(text_prefixes("a/", 6), ["\\x612f", "a/"]);
+        assert_eq!(text_prefixes("A", 6), ["A", "\\x41"]);
+        for only in ["", "\\", "\\x61", "abc"] {
+            assert_eq!(text_prefixes(only, 6), [only]);
+        }
+    }
 
     #[test]
     fn bytes_round_trip_as_text() {

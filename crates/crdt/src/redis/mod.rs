@@ -59,7 +59,7 @@ use quorate_redis::{Budget, ValueBuffer};
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
 pub(crate) use key_name::unescape;
-pub use key_name::{from_text, to_text};
+pub use key_name::{from_text, text_prefixes, to_text};
 pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
 use crate::base::context::CausalContext;

@@ -226,6 +226,10 @@ fn needs(method: &str, template: &str) -> Vec<Vec<Input>> {
         (_, "/v1/buckets/{bucket}/locks/{key}") => {
             vec![inputs_of(InputLocation::Query, &json!({"id": "a"}))]
         }
+        ("post", "/v1/buckets/{bucket}/delete-prefix") => {
+            let query = json!({"prefix": "k", "confirm": "b"});
+            vec![inputs_of(InputLocation::Query, &query)]
+        }
         ("delete", "/v1/buckets/{bucket}") => {
             vec![inputs_of(InputLocation::Query, &json!({"confirm": "b"}))]
         }
@@ -504,7 +508,10 @@ async fn a_watch_takes_only_a_prefix_and_the_last_id() {
     let table = InputMatrix::new().await;
     let accept = Input::new(InputLocation::Header, "accept", json!("text/event-stream"));
     let mut taken = Vec::new();
-    let is_watched = |case: &&Case| case.method == "GET" && case.path.starts_with("/v1/buckets/b/");
+    let is_watched = |case: &&Case| {
+        let routes = ["/v1/buckets/b/keys", "/v1/buckets/b/crdt"];
+        case.method == "GET" && routes.iter().any(|route| case.path.starts_with(route))
+    };
     for case in table.cases.iter().filter(is_watched) {
         for input in table.inputs_for(case) {
             let input = match &*input.name {

@@ -137,11 +137,6 @@ impl ListingRequest {
         })
     }
 
-    /// Whether the listing has reached its end or its limit.
-    pub(super) fn is_done(&self) -> bool {
-        self.remaining == 0
-    }
-
     /// Fetches the next page, with at most `keys_max` keys.
     async fn next_page(
         &mut self,

@@ -4,11 +4,15 @@
 //! and the response has the cursor from which to continue. Each page and each delete counts towards
 //! the client's rate limit.
 
+use std::collections::VecDeque;
+
 use axum::http::request::Parts;
 use axum::response::Response as HttpResponse;
 use futures_util::{StreamExt as _, stream};
+use quorate_crdt::redis::text_prefixes;
 use quorate_protocol::{
-    Action, BUCKET_BYTES_MAX, KeyWrite, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, Options, Request, Write,
+    Action, BUCKET_BYTES_MAX, BucketAction, BucketKind, BucketRequest, KEY_BYTES_MAX, KeyWrite,
+    LIST_KEYS_DEFAULT, LIST_KEYS_MAX, Options, Request, Response, Write,
 };
 use serde::Serialize;
 
@@ -40,19 +44,13 @@ pub(crate) async fn count(
 ) -> Result<HttpResponse, Problem> {
     let bucket = decode_segment("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::Count, parts.uri.query())?;
-    let mut listing = ListingRequest::new(bucket, params, true, parts)?;
+    let mut pages = PrefixPages::new(gateway, parts, &bucket, params).await?;
     let mut counted = KeyCount::default();
-    loop {
-        let page = listing
-            .next_page_with_retries(&gateway.backend, LIST_KEYS_MAX)
-            .await?;
-        counted.count += page.keys.len() as u64;
-        if listing.is_done() {
-            counted.next = page.next.as_deref().map(cursor::encode);
-            return Ok(render::ok_json(&counted));
-        }
-        gateway.wait_for_quota().await;
+    while let Some(keys) = pages.next(LIST_KEYS_MAX).await? {
+        counted.count += keys.len() as u64;
     }
+    counted.next = pages.cursor;
+    Ok(render::ok_json(&counted))
 }
 
 /// Deletes the keys with a prefix from the bucket in the path.
@@ -95,6 +93,83 @@ fn check_confirmation(bucket: &str, params: &Params) -> Result<(), Problem> {
     Err(Problem::new(ProblemKind::BadParameter, detail).with_member("parameter", parameter))
 }
 
+/// The pages of the keys with a prefix. A Redis database has its binary keys in a range of their
+/// own. The ranges are in key order, so one cursor serves both.
+struct PrefixPages<'a> {
+    gateway: &'a Gateway,
+    listings: VecDeque<ListingRequest>,
+    keys_left: u64,
+    /// Where to continue, once the limit is reached.
+    cursor: Option<String>,
+}
+
+impl<'a> PrefixPages<'a> {
+    async fn new(
+        gateway: &'a Gateway,
+        parts: &Parts,
+        bucket: &str,
+        params: Params,
+    ) -> Result<Self, Problem> {
+        let mut prefixes = text_prefixes(&params.prefix, KEY_BYTES_MAX);
+        if prefixes.len() > 1 && !is_redis_bucket(gateway, parts, bucket, &params).await? {
+            prefixes = vec![params.prefix.clone()];
+        }
+        let mut listings = VecDeque::new();
+        for prefix in prefixes {
+            let mut params = params.clone();
+            params.prefix = prefix;
+            listings.push_back(ListingRequest::new(bucket.to_owned(), params, true, parts)?);
+        }
+        Ok(PrefixPages {
+            gateway,
+            listings,
+            keys_left: params.limit.unwrap_or(u64::MAX),
+            cursor: None,
+        })
+    }
+
+    /// Returns the next page of at most `keys_max` keys, or `None` at the end.
+    async fn next(&mut self, keys_max: u32) -> Result<Option<Vec<String>>, Problem> {
+        let Some(listing) = self.listings.front_mut() else {
+            return Ok(None);
+        };
+        let keys_max = self.keys_left.min(keys_max.into()) as u32;
+        let page = listing
+            .next_page_with_retries(&self.gateway.backend, keys_max)
+            .await?;
+        self.keys_left = self.keys_left.saturating_sub(page.keys.len() as u64);
+        if page.next.is_none() {
+            self.listings.pop_front();
+        }
+        if self.listings.is_empty() {
+            return Ok(Some(page.keys));
+        }
+        if self.keys_left == 0 {
+            self.cursor = page.keys.last().map(|key| cursor::encode(key));
+            self.listings.clear();
+        } else {
+            self.gateway.wait_for_quota().await;
+        }
+        Ok(Some(page.keys))
+    }
+}
+
+async fn is_redis_bucket(
+    gateway: &Gateway,
+    parts: &Parts,
+    bucket: &str,
+    params: &Params,
+) -> Result<bool, Problem> {
+    let show = Request::Bucket(BucketRequest {
+        bucket: bucket.to_owned(),
+        action: BucketAction::Show,
+    });
+    match gateway.send_request(parts, params, show).await?.0 {
+        Response::Bucket(description) => Ok(description.kind == BucketKind::Redis.name()),
+        failure => Err(render::failure_to_problem(Operation::List, failure)),
+    }
+}
+
 struct PrefixDeletion<'a> {
     gateway: &'a Gateway,
     parts: &'a Parts,
@@ -110,25 +185,7 @@ impl PrefixDeletion<'_> {
         gateway
             .backend
             .check_request(&self.delete_request(self.params.prefix.clone()))?;
-        let mut listing = self.listing()?;
-        while !listing.is_done() {
-            let page = listing
-                .next_page_with_retries(&gateway.backend, LIST_KEYS_DEFAULT)
-                .await?;
-            let mut deletes = stream::iter(page.keys)
-                .map(|key| self.delete_key(key))
-                .buffer_unordered(concurrency_max(&gateway.limits));
-            while let Some(result) = deletes.next().await {
-                result?;
-                deleted.count += 1;
-            }
-            deleted.next = page.next.as_deref().map(cursor::encode);
-        }
-        Ok(())
-    }
-
-    /// Returns the listing of the keys, which takes only the read quorums.
-    fn listing(&self) -> Result<ListingRequest, Problem> {
+        // A listing takes only the read quorums.
         let Options { r, pr, .. } = self.params.options;
         let mut params = self.params.clone();
         params.options = Options {
@@ -136,7 +193,18 @@ impl PrefixDeletion<'_> {
             pr,
             ..Options::default()
         };
-        ListingRequest::new(self.bucket.clone(), params, true, self.parts)
+        let mut pages = PrefixPages::new(gateway, self.parts, &self.bucket, params).await?;
+        while let Some(keys) = pages.next(LIST_KEYS_DEFAULT).await? {
+            let mut deletes = stream::iter(keys)
+                .map(|key| self.delete_key(key))
+                .buffer_unordered(concurrency_max(&gateway.limits));
+            while let Some(result) = deletes.next().await {
+                result?;
+                deleted.count += 1;
+            }
+        }
+        deleted.next = pages.cursor;
+        Ok(())
     }
 
     fn delete_request(&self, key: String) -> Request {

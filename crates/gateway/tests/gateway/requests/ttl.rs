@@ -46,7 +46,7 @@ async fn malformed_requests_are_rejected() {
     let with_ttl = format!("{path}?ttl=1m");
     let rejected = http.send_request("PUT", &with_ttl, &condition, "").await;
     rejected.problem(422, "not-supported");
-    http.get(path).await.problem(405, "method-not-allowed");
+    http.post(path, "").await.problem(405, "method-not-allowed");
     assert!(http.store.calls().is_empty());
 }
 
