@@ -6,7 +6,9 @@ import pytest
 from quorate_client import Client
 
 
-def test_a_prefix_is_counted_and_deleted_across_pages(url, key, monkeypatch):
+def test_a_prefix_is_counted_and_deleted_across_pages(
+    url: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("quorate_client._async.COUNT_KEYS", 4)
     monkeypatch.setattr("quorate_client._async.DELETE_KEYS", 4)
     with Client(url) as client:
@@ -22,11 +24,11 @@ def test_a_prefix_is_counted_and_deleted_across_pages(url, key, monkeypatch):
             bucket.delete_prefix("")
 
 
-def test_the_ttl_tells_missing_keys_from_lasting_ones(url, key):
+def test_the_ttl_tells_missing_keys_from_lasting_ones(url: str, key: str) -> None:
     with Client(url) as client:
         bucket = client.bucket("client-test")
         assert bucket.ttl(key) is None
         bucket.put(key, "x")
         assert bucket.ttl(key) == math.inf
         bucket.expire(key, "1h")
-        assert 3000 < bucket.ttl(key) <= 3601
+        assert 3000 < (bucket.ttl(key) or 0) <= 3601

@@ -483,7 +483,7 @@ class AsyncBucket:
         while True:
             request = Request(method, path("buckets", self.name, route), params)
             page = (await self._client._sender.send(request)).json()
-            total += page["count"]
+            total += int(page["count"])
             if page["next"] is None:
                 return total
             params = {**params, "after": page["next"]}
