@@ -49,7 +49,8 @@ enum BucketCommand {
     Create(BucketConfigArgs),
     /// Show a bucket's properties and estimated size
     ///
-    /// The size is that of one uncompressed copy, and requires the read role. The exit code is 3 if the bucket does not exist.
+    /// The size is that of one uncompressed copy, and requires the read role. The exit code is 3 if
+    /// the bucket does not exist.
     #[command(alias = "describe")]
     Show(ShowArgs),
     /// Update the properties of an explicitly created bucket

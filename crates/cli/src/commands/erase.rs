@@ -73,7 +73,8 @@ impl EraseArgs {
             let layout = client.describe().await.map_err(Failure::new)?.layout;
             if layout.feature_level() < FEATURE_LEVEL_MIN {
                 return Err(Failure::new(
-                    "feature level too low: erasure requires level 2; run `quorate cluster upgrade`",
+                    "feature level too low: erasure requires level 2; run \
+                     `quorate cluster upgrade`",
                 ));
             }
             let erasure = Erasure { client, layout };

@@ -733,7 +733,7 @@ class AsyncCounter(AsyncCrdtHandle):
 
         After an unknown outcome, the client retries increments without a `ttl` or a condition, and
         they count once. To retry a failed call yourself, pass a unique `op_id`, and repeat the call
-        within a minute with the same `op_id` and `retry=True`.
+        with the same `op_id` and `retry=True`: within a day, or a minute if the id is a UUIDv7.
         """
         check_options(options, IncrementOptions)
         deadline = self._bucket._client._sender.deadline(options)

@@ -40,8 +40,8 @@ use crate::replica::rows::{
 };
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
 
-/// The limit on the size of a scan's entries, in bytes. The last entry may exceed it. A page of very
-/// long keys can therefore be shorter than requested.
+/// The limit on the size of a scan's entries, in bytes. The last entry may exceed it. A page of
+/// very long keys can therefore be shorter than requested.
 const BYTES_MAX: usize = LIST_VALUE_BYTES_MAX;
 
 /// A scan becomes background work when its entries have this size, in bytes.
