@@ -241,7 +241,7 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
 
 #[test]
 #[ignore = "slow"]
-fn a_put_fails_over_if_its_record_is_corrupt_on_a_sibling() {
+fn a_put_fails_over_if_its_record_is_corrupt_on_a_colocated_node() {
     let mut cluster = Cluster::init_as(6, 0, &["--nodes-per-machine", "2", "--partitions", "16"]);
     let start_machine = |cluster: &mut Cluster, machine: u16| {
         let file = format!("machine-{machine}.toml");

@@ -1,4 +1,4 @@
-//! Roles, the audit log and revocation at a machine's addresses, where siblings serve the requests.
+//! Roles, the audit log and revocation at a machine's addresses, where colocated nodes serve the requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -69,7 +69,7 @@ fn get_text(cluster: &Cluster, node: u16, path: &str, token: &str) -> String {
 
 #[test]
 #[ignore = "slow"]
-fn roles_apply_to_the_keys_of_all_siblings_and_denials_are_audited() {
+fn roles_apply_to_the_keys_of_all_colocated_nodes_and_denials_are_audited() {
     let (mut cluster, redis) = start_machine();
     let grant = "--role write --role buckets --bucket cart,redis-0";
     let shop = create_token_with(&cluster, "shop", grant);

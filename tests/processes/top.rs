@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::common::{TokenClient, assert_says, await_log, create_token, start_gateway};
 
 /// Makes a node log [`STARTED`] for each sample.
-const LOG: [&str; 2] = ["--log", "info,quorate_server::run::driver::top=debug"];
+const LOG: [&str; 2] = ["--log", "info,quorate_server::node::driver::top=debug"];
 const STARTED: &str = "sampling requests";
 
 /// Runs `top` with these arguments, and calls `load` while all `nodes` sample. Returns the output.

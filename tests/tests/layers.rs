@@ -256,7 +256,7 @@ fn gateway_imports_follow_the_layers() {
     ];
     assert_layers("gateway", &["shared"], shared);
     let http = &[
-        "connection_memory hints slices tags",
+        "connection_memory hints node_set slices tags",
         "http2_input problem",
         "request",
         "response",
@@ -317,20 +317,30 @@ fn server_imports_follow_the_layers() {
         "feature_levels host",
         "config",
         "observe setup",
-        "run",
+        "start_error",
+        "clients",
+        "node standalone_gateway",
+        "machine",
         "dev",
     ];
     assert_layers("server", &[], layers);
-    let run = &[
-        "first_token",
-        "access event removal revocations saturated_flows start_error",
-        "backend data_dir frontends host_sample peers",
-        "backups machine supervision",
+    let node = &[
+        "event machine_context removal revocations routes saturated_flows",
+        "data_dir handle host_sample peers",
+        "backups start supervision",
         "driver",
-        "node standalone_gateway",
-        "nodes",
+        "serve",
     ];
-    assert_layers("server", &["run"], run);
+    assert_layers("server", &["node"], node);
+    let machine = &[
+        "slots",
+        "address routing",
+        "serving",
+        "shared",
+        "node_thread",
+        "running_node",
+    ];
+    assert_layers("server", &["machine"], machine);
 }
 
 /// The world names no workload or fault, and workloads and faults do not name each other.

@@ -48,46 +48,23 @@
 //! request, so a request that the gateway rejects has no effect. Each single-key request reaches
 //! the backend once. With `degraded=one` it may be retried once, if the first attempt had no
 //! effect.
-//!
-//! ```
-//! use std::sync::Arc;
-//!
-//! use quorate_gateway::{AccessRules, BoxFuture, Backend, Limits, router};
-//! use quorate_protocol::{Response, Header, KeyResponse, Request};
-//!
-//! /// A store without any values.
-//! struct Empty;
-//!
-//! impl Backend for Empty {
-//!     fn call(&self, _header: Header, _request: Request) -> BoxFuture<'_, Response> {
-//!         Box::pin(async { KeyResponse::Absent.into() })
-//!     }
-//!
-//!     fn ready(&self) -> Result<(), String> {
-//!         Ok(())
-//!     }
-//! }
-//!
-//! let app: axum::Router = router(Arc::new(Empty), Limits::default(), AccessRules::default());
-//! ```
 
 mod http;
 mod redis;
 mod shared;
 
 pub use http::dispatch::router;
+pub use http::node_set::{MetricsFormat, NodeSet, Probe};
 pub use http::request::request_id::REQUEST_ID;
 pub use http::serve::HttpFrontend;
 pub use redis::{
     CommandCount, Outcome, RedisFrontend, RedisStats, SharedRedisState, pop_reply_bytes_max,
 };
 pub use shared::access::{AccessRules, REJECTION_DELAY, RouteScope};
-pub use shared::backend::{
-    Backend, BoxFuture, Experiment, MachineProbe, RequestSource, experiments_unsupported,
-};
+pub use shared::backend::{Backend, BoxFuture, Experiment, RequestSource, experiments_unsupported};
 pub use shared::connections::{ACCEPT_PAUSE, ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
-pub use shared::listener::{AcceptedConnection, ConnectionQueue, Listener};
+pub use shared::listener::Listener;
 pub use shared::quotas::{QuotaExceeded, Quotas};
 pub use shared::resource_pool::{ResourcePermit, ResourcePool};
 pub use shared::tls::ServerTls;

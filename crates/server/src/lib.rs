@@ -1,19 +1,18 @@
-//! The I/O driver of a node: a single-threaded event loop on `tokio`, with the sockets, clocks and
-//! files around the sans-I/O node (the *core*).
+//! The server process: the sockets, threads, clocks and files around the sans-I/O *core*
+//! (`quorate-node`).
 //!
-//! [`init()`] creates a cluster's files. [`NodeConfig`] reads the configuration of one node.
-//! [`RunningNode`] runs the node, and [`NodeGroup`] runs several in one process, to use all
-//! cores of a machine. [`DevCluster`] does all of this for a whole cluster in one process.
+//! [`init()`] creates a cluster's files, and [`NodeConfig`] reads the configuration of one node. A
+//! [`Machine`] is the process, and runs one node per core. [`DevCluster`] does all of this for a
+//! whole cluster in one process.
 //!
-//! One thread runs a node: the core (`quorate-node`), the QUIC endpoint and the HTTP listener. The
-//! storage engine's committer has a thread of its own. All events enter one queue: frames, HTTP
-//! requests, finished commits, and opened or closed connections. `driver` takes all waiting events,
-//! passes them to the core, and executes the core's outputs. The driver makes no decisions, because
-//! the simulator does not run this code.
+//! One thread runs a node: the core, the QUIC endpoint, and the frontends for the connections that
+//! the machine hands to it. The storage engine's committer has a thread of its own. All events
+//! enter one queue: frames, client requests, finished commits, and opened or closed connections.
+//! The driver takes all waiting events, passes them to the core, and executes the core's outputs.
 //!
 //! ```text
 //!   links: dial, accept, read ----+                      +--> connections (many frames per write)
-//!   gateway: HTTP requests -------+--> queue --> driver --+--> waiting HTTP requests
+//!   frontends: client requests ---+--> queue --> driver --+--> waiting client requests
 //!   storage: committer thread ----+              core    +--> storage
 //! ```
 //!
@@ -27,33 +26,36 @@
 //! | module | purpose |
 //! |---|---|
 //! | `dev` | runs a whole cluster in one process |
-//! | `run` | runs a node or a gateway |
+//! | `machine`, `standalone_gateway` | the process, with nodes or without |
+//! | `node` | one node: its core, disk and QUIC endpoint |
+//! | `clients` | the frontends and their credentials |
 //! | `setup`, `observe` | write the files of a cluster; export metrics and traces |
 //! | `config` | reads and checks the configuration |
 //! | `host`, `feature_levels` | describe the machine, the process and this binary |
 
+mod clients;
 pub mod config;
 mod dev;
 mod feature_levels;
 mod host;
+mod machine;
+mod node;
 mod observe;
-mod run;
 mod setup;
+mod standalone_gateway;
+mod start_error;
 
 pub use config::{
-    ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network, NodeConfig,
-    ValidatedConfig,
+    ClientAddresses, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network,
+    NodeConfig, ValidatedConfig,
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, REDIS_PORT, RegionLatency};
-pub use host::machine::host_capacity;
+pub use host::resources::host_capacity;
 pub use host::start_marker::{StartMarker, StartOutcome};
+pub use machine::{Machine, NodeFailure, NodeStartError, RunningNode};
+pub use node::revocations::saved_revocations;
 pub use observe::log_queue::LogQueue;
 pub use quorate_transport::check_reachable;
-pub use run::node::{NodeFailure, RunningNode};
-pub use run::nodes::{NodeGroup, NodeStartError};
-pub use run::revocations::saved_revocations;
-pub use run::standalone_gateway::StandaloneGateway;
-pub use run::start_error::StartError;
 pub use setup::container::Container;
 pub use setup::enroll::{
     EnrollOptions, NodeConfigBundle, enroll, enroll_machine, enrolled_identity, enrolled_nodes,
@@ -64,3 +66,5 @@ pub use setup::founding::find_founding_evidence;
 pub use setup::grow::{GrowOptions, GrowReport, GrownMachine, GrownNode, grow};
 pub use setup::init::{InitOptions, InitReport, init, init_with_nodes};
 pub use setup::members::Membership;
+pub use standalone_gateway::StandaloneGateway;
+pub use start_error::StartError;

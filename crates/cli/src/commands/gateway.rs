@@ -46,12 +46,16 @@ impl GatewayArgs {
         runtime::block_on(async move {
             let mut stop = std::pin::pin!(runtime::stop_signal()?);
             let mut reload = runtime::reload_signal()?;
-            let admin = config.admin_listen.map(tracing::field::display);
             let mut gateway = StandaloneGateway::start(config)
                 .await
                 .map_err(Failure::new)?;
-            let redis = gateway.redis_addr().map(tracing::field::display);
-            info!(http = %gateway.http_addr(), admin, redis, "started");
+            let addresses = gateway.addresses();
+            info!(
+                http = addresses.http.map(tracing::field::display),
+                admin = addresses.admin.map(tracing::field::display),
+                redis = addresses.redis.map(tracing::field::display),
+                "started"
+            );
             tokio::select! {
                 client = connect(&self.cluster) => gateway.connect(client?),
                 _ = &mut stop => return Ok(()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use quorate_server::config::{KEYS, Key};
-use quorate_server::{NodeConfig, NodeGroup, RunningNode};
+use quorate_server::{Machine, NodeConfig, RunningNode};
 use rustix::process::{Signal, getpid, kill_process};
 use tracing::{error, info};
 
@@ -130,20 +130,20 @@ fn run_nodes(configs: Vec<NodeConfig>) -> Result<(), Failure> {
     runtime::block_on(async move {
         let stop = runtime::stop_signal()?;
         let mut reload = runtime::reload_signal()?;
-        let mut nodes = NodeGroup::start(configs).map_err(|error| match count {
+        let mut machine = Machine::start(configs).map_err(|error| match count {
             1 => Failure::new(error.source),
             _ => Failure::new(error),
         })?;
         let mut stop = std::pin::pin!(stop);
         let first_result = loop {
             tokio::select! {
-                (node, ended) = nodes.wait_for_any() => {
+                (node, ended) = machine.wait_for_any() => {
                     if count > 1 {
                         error!(node, "node exited, stopping colocated nodes");
                     }
                     break ended;
                 }
-                _ = reload.recv() => nodes.iter().for_each(RunningNode::reload),
+                _ = reload.recv() => machine.nodes().iter().for_each(RunningNode::reload),
                 signal = &mut stop => {
                     info!(signal, "shutting down");
                     break Ok(());
@@ -151,12 +151,12 @@ fn run_nodes(configs: Vec<NodeConfig>) -> Result<(), Failure> {
             }
         };
         let again = runtime::stop_signal()?;
-        nodes.request_stop();
+        machine.request_stop();
         let reason = tokio::select! {
-            ended = nodes.wait_for_all() => return first_result.and(ended).map_err(Failure::new),
+            ended = machine.wait_for_all() => return first_result.and(ended).map_err(Failure::new),
             signal = again => format!("received {signal} before shutdown completed"),
             () = tokio::time::sleep(SHUTDOWN_TIME_MAX) => {
-                let running = nodes.iter().filter(|node| !node.has_exited());
+                let running = machine.nodes().iter().filter(|node| !node.has_exited());
                 let names: Vec<&str> = running.map(RunningNode::name).collect();
                 format!(
                     "shutdown timed out: {} did not stop within {}s; check the disk",

@@ -20,6 +20,7 @@ use tracing::Instrument as _;
 use super::authentication::{is_admin_path, is_public_path};
 use super::connection_memory::ConnectionMemory;
 use super::gateway::{Gateway, QuotaChargedMarker, discard_body};
+use super::node_set::NodeSet;
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
 use super::request::key_path::Target;
@@ -51,6 +52,7 @@ const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resour
 /// State shared by all requests.
 struct Shared {
     backend: Arc<dyn Backend>,
+    nodes: Arc<dyn NodeSet>,
     gateway: Gateway,
     access: AccessRules,
 }
@@ -60,20 +62,27 @@ struct Shared {
 /// All routes are served by the router's fallback handler, because only the fallback receives the
 /// raw path. Routes added to the returned router take precedence. The router needs a tokio runtime
 /// with its timer enabled.
-pub fn router(backend: Arc<dyn Backend>, limits: Limits, access: AccessRules) -> Router {
+pub fn router(
+    backend: Arc<dyn Backend>,
+    nodes: Arc<dyn NodeSet>,
+    limits: Limits,
+    access: AccessRules,
+) -> Router {
     let gateway = Gateway::new(Arc::clone(&backend), limits);
-    router_for(backend, gateway, access)
+    router_for(backend, nodes, gateway, access)
 }
 
 /// Like [`router`], with the limits and quotas of an existing `gateway`.
 pub(super) fn router_for(
     backend: Arc<dyn Backend>,
+    nodes: Arc<dyn NodeSet>,
     gateway: Gateway,
     access: AccessRules,
 ) -> Router {
     let cors = (!access.origins.is_empty()).then(|| access.cors_layer());
     let shared = Shared {
         backend,
+        nodes,
         gateway,
         access,
     };
@@ -93,6 +102,7 @@ async fn dispatch(
     let started = Instant::now();
     let Shared {
         backend,
+        nodes,
         gateway,
         access,
     } = &*shared;
@@ -127,7 +137,7 @@ async fn dispatch(
     };
     let handled = match sender {
         Ok(sender) => {
-            handle_with_quota(gateway, &parts, body, sender)
+            handle_with_quota(gateway, &**nodes, &parts, body, sender)
                 .instrument(span.clone())
                 .await
         }
@@ -191,20 +201,22 @@ fn check_connection_limit_exemption(
 /// Handles a request, subject to the permissions and rate limits of its credential.
 async fn handle_with_quota(
     gateway: &Gateway,
+    nodes: &dyn NodeSet,
     parts: &Parts,
     body: Body,
     sender: Option<RequestCredential>,
 ) -> Result<HttpResponse, Problem> {
-    let Some(name) = sender.as_ref().map(|sender| Arc::clone(&sender.name)) else {
-        return handle_request(&gateway.restrict_to_credential(sender, parts), parts, body).await;
+    let name = sender.as_ref().map(|sender| Arc::clone(&sender.name));
+    let restricted = gateway.restrict_to_credential(sender, parts);
+    let Some(name) = name else {
+        return handle_request(&restricted, nodes, parts, body).await;
     };
     let body = charge_body(&gateway.quotas, &name, body);
     if let Err(exceeded) = gateway.quotas.admit(&name) {
         discard_body(&parts.headers, body);
         return Err(Problem::too_many_requests(&name, exceeded));
     }
-    let response =
-        handle_request(&gateway.restrict_to_credential(sender, parts), parts, body).await?;
+    let response = handle_request(&restricted, nodes, parts, body).await?;
     match response.extensions().get::<QuotaChargedMarker>() {
         Some(QuotaChargedMarker) => Ok(response),
         None => Ok(response.map(|body| charge_body(&gateway.quotas, &name, body))),
@@ -213,6 +225,7 @@ async fn handle_with_quota(
 
 async fn handle_request(
     gateway: &Gateway,
+    nodes: &dyn NodeSet,
     parts: &Parts,
     mut body: Body,
 ) -> Result<HttpResponse, Problem> {
@@ -246,7 +259,7 @@ async fn handle_request(
         Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
         Route::Credential => credential::get(backend),
-        Route::Metrics => cluster::metrics(gateway, parts).await,
+        Route::Metrics => cluster::metrics(backend, nodes, parts).await,
         Route::Overview => cluster::get_overview(backend, parts).await,
         Route::Layout => Ok(render::ok(
             JSON,
@@ -257,8 +270,8 @@ async fn handle_request(
         Route::Repair => repair::handle_repair(backend, parts).await,
         Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
-        Route::Health => probes::liveness(gateway, parts),
-        Route::Readiness => probes::readiness(gateway, parts),
+        Route::Health => probes::liveness(nodes, parts),
+        Route::Readiness => probes::readiness(nodes, parts),
         Route::OpenApi => Ok(openapi::respond()),
         Route::Console(file) => Ok(file.respond()),
     }

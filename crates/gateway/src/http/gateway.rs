@@ -29,8 +29,6 @@ use crate::shared::resource_pool::{ResourcePermit, ResourcePool};
 pub(crate) struct Gateway {
     pub(crate) backend: RestrictedBackend,
     pub(crate) limits: Limits,
-    /// Whether the client has connected to an address that all nodes of the machine share.
-    pub(crate) is_machine_address: bool,
     /// The memory pool for in-flight request bodies, shared by all connections.
     body_pool: Arc<ResourcePool>,
     pub(crate) quotas: Arc<Quotas>,
@@ -104,7 +102,6 @@ impl Gateway {
             body_pool: limits.new_body_pool(),
             quotas: Quotas::new(&limits),
             credential: None,
-            is_machine_address: false,
             response_pool: limits.new_response_pool(),
             limits,
         }

@@ -5,7 +5,7 @@
 //! - `routes` contains the routing table, which declares each route's inputs, and one module per
 //!   group of paths. Handlers access the store through `gateway`.
 //! - `request` parses requests, and `response` builds responses.
-//! - `problem` defines the error responses.
+//! - `problem` defines the error responses, and `node_set` the source of probes and metrics.
 //! - `tags` defines contexts and entity tags. `slices` processes large bodies incrementally.
 
 mod authentication;
@@ -15,6 +15,7 @@ mod gateway;
 mod hints;
 mod http2;
 mod http2_input;
+pub(crate) mod node_set;
 mod problem;
 pub(crate) mod request;
 mod response;

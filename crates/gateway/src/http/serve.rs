@@ -26,6 +26,7 @@ use super::connection_memory::{ConnectionMemory, RequestMemory};
 use super::dispatch::router_for;
 use super::gateway::{Gateway, ShutdownSignal};
 use super::http2;
+use super::node_set::NodeSet;
 use crate::shared::access::{AccessRules, RouteScope};
 use crate::shared::backend::Backend;
 use crate::shared::connections::{
@@ -83,7 +84,8 @@ impl HttpFrontend {
     /// after half a second, and in-flight requests get up to [`DRAIN_TIME_MAX`] to finish. Any
     /// remaining connections close after their current request, or with the runtime.
     ///
-    /// With `tls`, serves HTTP/1.1 and HTTP/2 over TLS; otherwise, plain HTTP/1.1.
+    /// With `tls`, serves HTTP/1.1 and HTTP/2 over TLS; otherwise, plain HTTP/1.1. The probes and
+    /// the metrics describe `nodes`.
     ///
     /// Requires a tokio runtime with I/O and timer enabled.
     pub async fn serve(
@@ -91,15 +93,19 @@ impl HttpFrontend {
         listener: Listener,
         tls: Option<Arc<ServerTls>>,
         routes: RouteScope,
+        nodes: Arc<dyn NodeSet>,
         shutdown: impl Future<Output = ()>,
     ) {
-        let mut gateway = self.gateway.clone();
-        gateway.is_machine_address = listener.is_machine_address();
         let access = AccessRules {
             routes,
             ..self.access.clone()
         };
-        let router = router_for(Arc::clone(&self.backend), gateway, access);
+        let router = router_for(
+            Arc::clone(&self.backend),
+            nodes,
+            self.gateway.clone(),
+            access,
+        );
         let limits = &self.gateway.limits;
         let graceful = GracefulShutdown::new();
         // Each connection holds a receiver, through which it learns of the shutdown.

@@ -7,7 +7,7 @@ use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
-use super::backend::{Backend, Experiment, MachineProbe, RequestSource, unix_time};
+use super::backend::{Backend, Experiment, RequestSource, unix_time};
 use super::resource_pool::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 use super::run_queue::{self, InFlightGuard};
 
@@ -149,11 +149,6 @@ impl RestrictedBackend {
     /// Checks whether the backend can serve requests. This requires no role.
     pub(crate) fn ready(&self) -> Result<(), String> {
         self.backend.ready()
-    }
-
-    /// Checks all nodes of the backend's process. This requires no role.
-    pub(crate) fn probe_machine(&self, probe: MachineProbe) -> Result<(), String> {
-        self.backend.probe_machine(probe)
     }
 
     fn credential_name(&self) -> Option<&str> {
@@ -314,20 +309,8 @@ impl RestrictedBackend {
         result
     }
 
-    /// The metrics, if the token allows reading them.
-    pub(crate) fn metrics(&self) -> Result<String, Rejection> {
-        self.check_metrics()?;
-        self.backend.metrics()
-    }
-
-    /// The metrics of all nodes of the machine, if the token allows reading them.
-    pub(crate) async fn machine_metrics(&self) -> Result<String, Rejection> {
-        self.check_metrics()?;
-        self.backend.machine_metrics().await
-    }
-
     /// Checks that the token allows reading metrics.
-    fn check_metrics(&self) -> Result<(), Rejection> {
+    pub(crate) fn check_metrics(&self) -> Result<(), Rejection> {
         let credential = self.credential()?;
         let checked = credential.map_or(Ok(()), |credential| credential.check_metrics());
         checked.inspect_err(|rejection| self.actor().authorization_failed("metrics", rejection))

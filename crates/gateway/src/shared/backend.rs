@@ -23,17 +23,6 @@ pub struct RequestSource {
     pub frontend_time: Duration,
 }
 
-/// A condition on the nodes of a machine.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MachineProbe {
-    /// No node's thread hangs.
-    NoneHangs,
-    /// At least one node is ready.
-    AnyReady,
-    /// Every node is ready.
-    AllReady,
-}
-
 /// Executes requests. Implemented by an in-process node and by a client of a remote cluster.
 ///
 /// The gateway uses a trait object rather than a type parameter, to avoid compiling all its code
@@ -85,19 +74,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Whether requests can be served now.
     ///
     /// # Errors
-    /// A human-readable reason, which `/readyz` returns.
+    /// A human-readable reason.
     fn ready(&self) -> Result<(), String>;
-
-    /// Checks all nodes of the backend's process.
-    ///
-    /// # Errors
-    /// A human-readable reason that names the nodes.
-    fn probe_machine(&self, probe: MachineProbe) -> Result<(), String> {
-        match probe {
-            MachineProbe::NoneHangs => Ok(()),
-            MachineProbe::AnyReady | MachineProbe::AllReady => self.ready(),
-        }
-    }
 
     /// Starts the `wanted` fault injection experiment, if any. Returns the current experiment.
     ///
@@ -109,25 +87,6 @@ pub trait Backend: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
         let _ = wanted;
         Box::pin(async { Err(experiments_unsupported()) })
-    }
-
-    /// The node's metrics as OpenMetrics text.
-    ///
-    /// # Errors
-    /// If the backend is not a node, or if the client may not read them.
-    fn metrics(&self) -> Result<String, Rejection> {
-        let message = "metrics are not available on this endpoint; query a node directly";
-        Err(Rejection::NotFound(MissingResource::Other(
-            message.to_owned(),
-        )))
-    }
-
-    /// Like [`Backend::metrics`], for all nodes of the backend's process.
-    ///
-    /// # Errors
-    /// As [`Backend::metrics`], and if too many scrapes are waiting.
-    fn machine_metrics(&self) -> BoxFuture<'_, Result<String, Rejection>> {
-        Box::pin(async { self.metrics() })
     }
 
     /// The credential that a bearer token belongs to.

@@ -323,7 +323,6 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
-            // After a shutdown, leave a machine's queue to the loop that has taken it over.
             biased;
             () = &mut shutdown => return,
             accepted = listener.accept() => accepted,
@@ -384,7 +383,7 @@ fn log_rejection(listener: &Listener, client: ClientAddress, limits: &Limits, is
          = 100"
     };
     tracing::warn!(
-        port = listener.local_addr().map_or(0, |address| address.port()),
+        port = listener.local_addr().port(),
         %client,
         connections_max = limits.connections_max,
         client_percent = limits.client_percent,

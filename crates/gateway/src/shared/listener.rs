@@ -1,110 +1,62 @@
-//! The sources of a frontend's connections: its own TCP sockets, or a machine's acceptor.
+//! The source of the connections to one address.
 
+use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
 
-/// A connection that another thread has accepted, in non-blocking mode, and its peer's address.
-pub type AcceptedConnection = (std::net::TcpStream, SocketAddr);
+/// A new connection, and its peer's address.
+type Accepted = io::Result<(TcpStream, SocketAddr)>;
 
-/// The connections that a machine's acceptor hands to one frontend. Clones share the queue, and
-/// only one of them may be served at a time.
-#[derive(Clone, Debug)]
-pub struct ConnectionQueue {
-    address: SocketAddr,
-    receiver: Arc<Mutex<mpsc::Receiver<AcceptedConnection>>>,
-}
-
-impl ConnectionQueue {
-    /// Creates a queue of the connections that were accepted at `address`.
-    #[must_use]
-    pub fn new(address: SocketAddr, receiver: mpsc::Receiver<AcceptedConnection>) -> Self {
-        let receiver = Arc::new(Mutex::new(receiver));
-        ConnectionQueue { address, receiver }
-    }
-
-    fn poll_accept(&self, context: &mut Context<'_>) -> Poll<io::Result<(TcpStream, SocketAddr)>> {
-        let mut receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
-        match ready!(receiver.poll_recv(context)) {
-            Some((stream, peer)) => Poll::Ready(TcpStream::from_std(stream).map(|s| (s, peer))),
-            // The acceptor has stopped, so no further connection arrives.
-            None => Poll::Pending,
-        }
-    }
-}
+type PollAccept = dyn FnMut(&mut Context<'_>) -> Poll<Accepted> + Send;
 
 /// One address of a frontend.
-#[derive(Debug)]
-pub struct Listener(Source);
-
-#[derive(Debug)]
-enum Source {
-    Sockets {
-        /// There is always at least one.
-        sockets: Vec<TcpListener>,
-        /// The index of the socket to poll first. It rotates so that no socket is starved.
-        next: usize,
-    },
-    Machine(ConnectionQueue),
-}
-
-impl From<TcpListener> for Listener {
-    fn from(socket: TcpListener) -> Self {
-        Listener::with_alias(socket, None)
-    }
-}
-
-impl From<ConnectionQueue> for Listener {
-    fn from(queue: ConnectionQueue) -> Self {
-        Listener(Source::Machine(queue))
-    }
+pub struct Listener {
+    address: SocketAddr,
+    poll_accept: Box<PollAccept>,
 }
 
 impl Listener {
-    /// Creates a listener that also accepts the connections of `alias`, such as the same port at
-    /// the IPv6 loopback address.
-    #[must_use]
-    pub fn with_alias(socket: TcpListener, alias: Option<TcpListener>) -> Self {
-        let sockets = std::iter::once(socket).chain(alias).collect();
-        Listener(Source::Sockets { sockets, next: 0 })
-    }
-
-    /// The address to which clients connect.
-    ///
-    /// # Errors
-    /// If the operating system does not report it.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        match &self.0 {
-            Source::Sockets { sockets, .. } => sockets[0].local_addr(),
-            Source::Machine(queue) => Ok(queue.address),
+    /// Creates a listener for the connections to `address`. `poll_accept` has the contract of
+    /// [`TcpListener::poll_accept`].
+    pub fn new(
+        address: SocketAddr,
+        poll_accept: impl FnMut(&mut Context<'_>) -> Poll<Accepted> + Send + 'static,
+    ) -> Listener {
+        let poll_accept = Box::new(poll_accept);
+        Listener {
+            address,
+            poll_accept,
         }
     }
 
-    /// Whether all nodes of the machine share this address.
-    pub(crate) fn is_machine_address(&self) -> bool {
-        matches!(self.0, Source::Machine(_))
+    /// The address to which clients connect.
+    #[must_use]
+    pub fn local_addr(&self) -> SocketAddr {
+        self.address
     }
 
     /// Waits for a connection. This method is cancel safe.
-    pub(crate) async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        poll_fn(|context| match &mut self.0 {
-            Source::Sockets { sockets, next } => {
-                for _ in 0..sockets.len() {
-                    let accepted = sockets[*next].poll_accept(context);
-                    *next = (*next + 1) % sockets.len();
-                    if accepted.is_ready() {
-                        return accepted;
-                    }
-                }
-                Poll::Pending
-            }
-            Source::Machine(queue) => queue.poll_accept(context),
-        })
-        .await
+    ///
+    /// # Errors
+    /// If the operating system cannot accept it, for example without a free file descriptor.
+    pub async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+        poll_fn(&mut self.poll_accept).await
+    }
+}
+
+impl From<TcpListener> for Listener {
+    fn from(socket: TcpListener) -> Listener {
+        let address = socket.local_addr().expect("a bound socket has an address");
+        Listener::new(address, move |context| socket.poll_accept(context))
+    }
+}
+
+impl fmt::Debug for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Listener").field(&self.address).finish()
     }
 }

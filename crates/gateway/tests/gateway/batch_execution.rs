@@ -13,7 +13,7 @@ use serde_json::{Value as Json, json};
 use tokio::sync::oneshot;
 use tower::ServiceExt as _;
 
-use crate::common::{Store, TestGateway};
+use crate::common::{Store, TestGateway, ready_node};
 
 /// A store that responds to a request only when the test releases it.
 #[derive(Default)]
@@ -40,7 +40,12 @@ impl Backend for BlockingStore {
 impl BlockingStore {
     fn with_router() -> (Arc<BlockingStore>, Router) {
         let held = Arc::<BlockingStore>::default();
-        let router = router(held.clone(), Limits::default(), AccessRules::default());
+        let router = router(
+            held.clone(),
+            ready_node(),
+            Limits::default(),
+            AccessRules::default(),
+        );
         (held, router)
     }
 

@@ -64,9 +64,9 @@ async fn errors_are_problem_documents() {
 }
 
 #[tokio::test]
-async fn a_backend_without_metrics_returns_404() {
+async fn metrics_are_read_only() {
     let http = TestGateway::new();
-    http.get("/metrics").await.problem(404, "not-found");
+    http.get("/metrics").await.is(200);
     http.post("/metrics", "")
         .await
         .problem(405, "method-not-allowed");

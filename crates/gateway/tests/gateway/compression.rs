@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio_util::io::StreamReader;
 use tower::ServiceExt as _;
 
-use crate::common::{Reply, TestGateway};
+use crate::common::{Reply, TestGateway, ready_node};
 
 const KEY: &str = "/v1/buckets/b/keys/k";
 const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
@@ -272,6 +272,7 @@ impl Backend for StalledListingStore {
 async fn a_compressed_stream_does_not_hold_lines_back() {
     let router = router(
         Arc::new(StalledListingStore),
+        ready_node(),
         Limits::default(),
         AccessRules::default(),
     );

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::common::{TestGateway, VALUE_BYTES_MAX};
+use crate::common::{TestGateway, VALUE_BYTES_MAX, ready_node};
 
 /// The limit for every wait. Nothing takes this long unless it hangs.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,7 +55,7 @@ impl Server {
         let frontend = http.frontend(limits, AccessRules::default(), traffic.clone());
         let ended = tokio::spawn(async move {
             frontend
-                .serve(listener.into(), tls, RouteScope::All, stops)
+                .serve(listener.into(), tls, RouteScope::All, ready_node(), stops)
                 .await;
         });
         Server {

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::access::grant;
-use crate::common::{TestGateway, VALUE_BYTES_MAX};
+use crate::common::{TestGateway, VALUE_BYTES_MAX, ready_node};
 
 /// Shorter than the idle timeout, which would also close the connections.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,7 +56,7 @@ impl Server {
         let never = std::future::pending();
         tokio::spawn(async move {
             frontend
-                .serve(listener.into(), tls, RouteScope::All, never)
+                .serve(listener.into(), tls, RouteScope::All, ready_node(), never)
                 .await;
         });
         Server {

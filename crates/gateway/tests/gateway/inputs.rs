@@ -9,7 +9,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{Request as HttpRequest, StatusCode};
 use bytes::Bytes;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Experiment, Limits, MachineProbe, router};
+use quorate_gateway::{
+    AccessRules, Backend, BoxFuture, Experiment, Limits, MetricsFormat, NodeSet, Probe, router,
+};
 use quorate_protocol::{Header, Quorum, Rejection, Request, Response};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
@@ -249,10 +251,6 @@ impl Backend for Cluster {
         Ok(())
     }
 
-    fn probe_machine(&self, _: MachineProbe) -> Result<(), String> {
-        Err("another node of the process hangs".to_owned())
-    }
-
     fn experiment(
         &self,
         wanted: Option<Experiment>,
@@ -317,7 +315,12 @@ impl Case {
     async fn send(&self, extra: &[&Input], has_quorum: bool) -> Outcome {
         let store = Store::default();
         let backend = Arc::new(Cluster(store.clone()));
-        let router = router(backend, Limits::default(), AccessRules::default());
+        let router = router(
+            backend,
+            Arc::new(HungMachine),
+            Limits::default(),
+            AccessRules::default(),
+        );
         let http = TestGateway { store, router };
         let put = HttpRequest::put("/v1/buckets/b/keys/k").body(Body::from("value"));
         http.router.clone().oneshot(put.unwrap()).await.unwrap();
@@ -640,5 +643,21 @@ async fn writes_reject_an_idempotency_key() {
                 assert!(String::from_utf8_lossy(&outcome.body).contains("'op_id'"));
             }
         }
+    }
+}
+
+/// A ready node in a process that is not ready, so that the parameter `all` has an effect.
+struct HungMachine;
+
+impl NodeSet for HungMachine {
+    fn probe(&self, probe: Probe) -> Result<(), String> {
+        match probe {
+            Probe::ProcessReady => Err("another node of the process hangs".to_owned()),
+            Probe::NoneHangs | Probe::AnyReady => Ok(()),
+        }
+    }
+
+    fn metrics(&self, _: MetricsFormat) -> BoxFuture<'_, Result<String, Rejection>> {
+        Box::pin(async { Ok(String::new()) })
     }
 }

@@ -8,7 +8,7 @@ use quorate_protocol::{KeyResponse, Quorum, Rejection, Request, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{Reply, TestGateway, quorum_timeout};
+use crate::common::{Reply, TestGateway, quorum_timeout, ready_node};
 
 const LINES: (&str, &str) = ("accept", "application/x-ndjson");
 
@@ -249,7 +249,7 @@ async fn an_aborted_stream_ends_with_an_error_line() {
     let never = std::future::pending();
     tokio::spawn(async move {
         frontend
-            .serve(listener.into(), None, RouteScope::All, never)
+            .serve(listener.into(), None, RouteScope::All, ready_node(), never)
             .await;
     });
     let mut stream = TcpStream::connect(address).await.unwrap();

@@ -18,7 +18,7 @@ mod openapi;
 mod redis;
 mod redis_commands;
 mod redis_info;
-mod redis_siblings;
+mod redis_machine;
 mod requests;
 mod response_memory;
 mod sessions;

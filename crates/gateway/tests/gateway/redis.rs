@@ -59,7 +59,11 @@ impl Frontend {
         let stats = Arc::new(RedisStats::default());
         let frontend =
             RedisFrontend::new(backend, limits, rules, stats, SharedRedisState::default());
-        let serving = async move { frontend.serve(listener.into(), None, stops).await };
+        let serving = async move {
+            frontend
+                .serve(listener.into(), None, Vec::new(), stops)
+                .await
+        };
         Frontend {
             store,
             address,

@@ -26,8 +26,9 @@ async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     let rules = AccessRules::default();
     let limits = Limits::default();
     let never = std::future::pending();
+    let reported = vec![Arc::clone(&stats)];
     let frontend = RedisFrontend::new(backend, limits, rules, stats, SharedRedisState::default());
-    tokio::spawn(async move { frontend.serve(listener.into(), None, never).await });
+    tokio::spawn(async move { frontend.serve(listener.into(), None, reported, never).await });
     (store, address)
 }
 

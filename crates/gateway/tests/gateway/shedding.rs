@@ -7,7 +7,7 @@ use quorate_access::{AuthError, Credential};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{Flow, Header, Rejection, Request, Response};
 
-use crate::common::{Store, TestGateway, quorum_timeout};
+use crate::common::{Store, TestGateway, quorum_timeout, ready_node};
 
 const KEY: &str = "/v1/buckets/b/keys/k";
 
@@ -44,10 +44,6 @@ impl Backend for OverloadedStore {
         Ok(())
     }
 
-    fn metrics(&self) -> Result<String, Rejection> {
-        Ok("quorate_ready 1\n# EOF\n".to_owned())
-    }
-
     fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         self.store.credential(token)
     }
@@ -57,7 +53,12 @@ fn overloaded() -> (TestGateway, Arc<OverloadedStore>) {
     let backend = Arc::new(OverloadedStore::default());
     let http = TestGateway {
         store: backend.store.clone(),
-        router: router(backend.clone(), Limits::default(), AccessRules::default()),
+        router: router(
+            backend.clone(),
+            ready_node(),
+            Limits::default(),
+            AccessRules::default(),
+        ),
     };
     (http, backend)
 }

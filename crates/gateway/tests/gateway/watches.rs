@@ -47,6 +47,7 @@ impl Backend for ConstantStore {
 async fn a_value_is_encoded_once_and_sent_in_time_slices() {
     let router = router(
         Arc::new(ConstantStore),
+        ready_node(),
         Limits::default(),
         AccessRules::default(),
     );

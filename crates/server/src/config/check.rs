@@ -13,7 +13,7 @@ use quorate_transport::{CertificateAuthority, Credentials, Identity};
 
 use super::sizes::{ResourceSizes, SizingInputs};
 use super::{ConfigError, Durability, Network, NodeConfig};
-use crate::host::machine::{self, HostResources};
+use crate::host::resources::{self, HostResources};
 
 /// A validated configuration, with the contents of all files that it references. Its `Display`
 /// output is a human-readable summary.
@@ -128,8 +128,8 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
     if let Some(dir) = &config.ca_dir {
         check_ca_dir(config, dir, name.cluster)?;
     }
-    let nodes_on_machine = machine::load_node_count(&config.data_dir, &own, layout.nodes());
-    let disk_bytes = machine::disk_bytes(&config.data_dir);
+    let nodes_on_machine = resources::load_node_count(&config.data_dir, &own, layout.nodes());
+    let disk_bytes = resources::disk_bytes(&config.data_dir);
     let inputs = SizingInputs::from_config(config, nodes_on_machine, disk_bytes);
     let sizes = ResourceSizes::choose(HostResources::read(), inputs);
     let mut config = config.clone();

@@ -134,7 +134,7 @@ impl ConfigEditor {
         let source = self.node(template);
         let data_dir = source["data_dir"].as_str().unwrap_or_default();
         let mut table = Table::new();
-        table["data_dir"] = value(sibling_data_dir(data_dir, template, name));
+        table["data_dir"] = value(adjacent_data_dir(data_dir, template, name));
         table["quic_listen"] = value(addresses.quic_listen.to_string());
         table["http_listen"] = value(&addresses.http_listen);
         if let Some(advertise) = &addresses.advertise {
@@ -170,17 +170,17 @@ fn is_inherited(name: &str) -> bool {
 }
 
 /// Returns a data directory for the node `name` beside `existing`, which belongs to `template`.
-fn sibling_data_dir(existing: &str, template: &str, name: &str) -> String {
+fn adjacent_data_dir(existing: &str, template: &str, name: &str) -> String {
     let existing = existing.trim_end_matches('/');
     let path = Path::new(existing);
-    let sibling = match path.parent() {
+    let adjacent = match path.parent() {
         Some(parent) if parent.ends_with(template) && path.ends_with("data") => {
             parent.with_file_name(name).join("data")
         }
         _ if path.ends_with(template) => path.with_file_name(name),
         _ => return format!("{existing}-{name}"),
     };
-    sibling.display().to_string()
+    adjacent.display().to_string()
 }
 
 #[cfg(test)]
@@ -196,7 +196,7 @@ mod tests {
             ("/ssd/quorate", "/ssd/quorate-b"),
             ("/a/ssd/data", "/a/ssd/data-b"),
         ] {
-            assert_eq!(sibling_data_dir(existing, "a", "b"), expected);
+            assert_eq!(adjacent_data_dir(existing, "a", "b"), expected);
         }
     }
 }

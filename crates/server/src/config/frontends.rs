@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use quorate_gateway::{AccessRules, Limits, RouteScope, ServerTls};
 
 use super::sources::MergedSettings;
-use super::{ConfigError, sizes};
-use crate::host::machine::HostResources;
+use super::{ClientAddresses, ConfigError, sizes};
+use crate::host::resources::HostResources;
 
 /// The offset of the default admin port from the client port.
 const ADMIN_PORT_OFFSET: u16 = 1000;
@@ -57,6 +57,15 @@ impl FrontendConfig {
         let memory = sizes::saturating_usize(HostResources::read().memory_bytes);
         config.set_default_memory(sizes::default_http_memory(memory / 8));
         Ok(config)
+    }
+
+    /// The addresses for clients.
+    pub(crate) fn addresses(&self) -> ClientAddresses {
+        ClientAddresses {
+            http: Some(self.listen),
+            admin: self.admin_listen,
+            redis: self.redis_listen,
+        }
     }
 
     /// Sets the memory limits for request bodies and for responses to `bytes` each, unless they are

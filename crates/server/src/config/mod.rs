@@ -13,6 +13,7 @@
 //! `frontends.rs` or `backups.rs`. Then `QUORATE_UPDATE_DOCS=1 cargo test -p quorate-server --lib
 //! the_settings_reference` updates `docs/reference/settings.md`.
 
+mod addresses;
 mod backups;
 mod changed_defaults;
 mod check;
@@ -20,7 +21,6 @@ mod editor;
 mod error;
 mod frontends;
 mod key;
-mod machine;
 mod parse;
 #[cfg(test)]
 mod reference;
@@ -36,6 +36,8 @@ use std::path::Path;
 
 use quorate_ring::{Layout, NodeSpec};
 
+pub use addresses::ClientAddresses;
+pub(crate) use addresses::{read_machine_http, read_machine_ports};
 pub use backups::BackupConfig;
 pub(crate) use changed_defaults::missing_explicit_settings;
 pub use check::ValidatedConfig;
@@ -43,8 +45,6 @@ pub(crate) use editor::{ConfigEditor, NodeAddresses};
 pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
-pub use machine::MachineAddresses;
-pub(crate) use machine::{read_machine_http, read_machine_ports};
 pub use reserve::DiskReserve;
 pub(crate) use shared::read_shared_settings;
 pub use size::parse as parse_size;
@@ -178,6 +178,6 @@ impl NodeConfig {
     ///
     /// A [`ConfigError`] that names two nodes that differ.
     pub fn check_machine(nodes: &[NodeConfig]) -> Result<(), ConfigError> {
-        machine::check_identities(nodes)
+        addresses::check_identities(nodes)
     }
 }

@@ -6,8 +6,8 @@ use std::fmt;
 use quorate_protocol::{DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN};
 
 use super::{DiskReserve, NodeConfig};
-use crate::host::machine::HostResources;
 use crate::host::open_files::FileDescriptorLimits;
+use crate::host::resources::HostResources;
 
 const MIB: usize = 1 << 20;
 

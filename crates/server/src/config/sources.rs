@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_protocol::{parse_duration_with_units, read_text};
 
+use super::addresses::check_access_settings;
 use super::key::{Key, Scope, ValueKind};
-use super::machine::check_access_settings;
 use super::{ConfigError, KEYS, NodeConfig, SettingSource};
 
 /// The default address of a standalone gateway. It does not clash with the ports of `quorate dev`.

@@ -16,8 +16,8 @@ use super::parse::{
 };
 use super::sources::MergedSettings;
 use super::{
-    BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat,
-    MachineAddresses, Network,
+    BackupConfig, ClientAddresses, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat,
+    Network,
 };
 use crate::host::experiments::FaultInjectionClient;
 
@@ -61,7 +61,7 @@ macro_rules! settings {
             /// How the node serves HTTP and Redis clients.
             pub frontends: FrontendConfig,
             /// The addresses that the node shares with the other nodes of its process.
-            pub machine: MachineAddresses,
+            pub machine: ClientAddresses,
             /// The settings for scheduled backups. `None` if they are disabled.
             pub backups: Option<BackupConfig>,
             /// The settings whose default has changed, and that no source sets.

@@ -44,21 +44,14 @@ impl DevCluster {
                 );
             }
         }
-        for config in &self.configs {
-            let is_running = self.running.iter().any(|node| node.name() == config.name);
-            let is_stopped = wanted.stopped.contains(&config.name);
-            let result = match (is_running, is_stopped) {
-                (true, true) => {
-                    let stopped = self.running.stop_node(&config.name);
-                    stopped.map(drop).map_err(|error| error.to_string())
-                }
-                (false, false) => {
-                    let started = self.running.start_node(config.clone());
-                    started.map_err(|error| error.to_string())
-                }
-                _ => Ok(()),
-            };
-            result?;
+        for node in &self.nodes {
+            if wanted.stopped.contains(&node.name) {
+                let stopped = self.running.stop_node(&node.name);
+                stopped.map_err(|error| error.to_string())?;
+            } else {
+                let started = self.running.start_node(&node.name);
+                started.map_err(|error| error.to_string())?;
+            }
         }
         *lock(&self.experiment) = wanted;
         Ok(())

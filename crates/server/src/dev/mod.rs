@@ -22,11 +22,10 @@ use tokio::sync::mpsc;
 
 use crate::config::{ConfigError, NodeConfig};
 use crate::host::experiments::{ExperimentRequest, FaultInjectionClient};
-use crate::run::node::NodeFailure;
-use crate::run::nodes::{NodeGroup, NodeStartError};
-use crate::run::start_error::StartError;
+use crate::machine::{Machine, NodeFailure, NodeStartError};
 use crate::setup::files::{InitError, client_toml};
 use crate::setup::init::{assign_region, init_with_nodes};
+use crate::start_error::StartError;
 pub use region_latency::RegionLatency;
 
 /// The default Redis port.
@@ -152,9 +151,7 @@ struct SavedOptions {
 pub struct DevCluster {
     // Declared before the directory, because fields drop in declaration order, and no node may have
     // files open when the directory is removed.
-    running: NodeGroup,
-    /// The configurations of all nodes, for restarting them.
-    configs: Vec<NodeConfig>,
+    running: Machine,
     distances: Vec<RegionLatency>,
     network: Option<Network>,
     /// Fault injection requests forwarded by the nodes.
@@ -245,23 +242,18 @@ impl DevCluster {
             config.experiments = Some(FaultInjectionClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
         }
-        let running = NodeGroup::start(configs.clone()).map_err(convert_start_error)?;
-        for (config, node) in configs.iter_mut().zip(running.iter()) {
-            // Record the actual HTTP port, because the system may have chosen it.
-            config.frontends.listen = node.http_addr();
-            config.frontends.redis_listen = node.redis_addr();
-        }
+        let running = Machine::start(configs).map_err(convert_start_error)?;
+        let text = |address: Option<SocketAddr>| address.map_or_default(|at| at.to_string());
         let nodes: Vec<DevNode> = running
+            .nodes()
             .iter()
             .zip(layout.nodes())
             .map(|(node, spec)| DevNode {
                 name: node.name().to_owned(),
                 region: spec.region.clone(),
-                url: format!("http://{}", node.http_addr()),
+                url: format!("http://{}", text(node.addresses().http)),
                 quic: spec.quic.clone(),
-                redis: node
-                    .redis_addr()
-                    .map_or(String::new(), |address| address.to_string()),
+                redis: text(node.addresses().redis),
             })
             .collect();
         // Choose the first region's client configuration if latency is simulated, because every
@@ -284,7 +276,6 @@ impl DevCluster {
         }
         Ok(DevCluster {
             running,
-            configs,
             distances,
             network,
             requests,
@@ -515,7 +506,7 @@ mod tests {
             let timeout = std::time::Duration::from_millis(50);
             let none = tokio::time::timeout(timeout, cluster.wait()).await;
             assert!(none.is_err(), "no node should have ended: {none:?}");
-            let second = cluster.running.iter().nth(1);
+            let second = cluster.running.nodes().get(1);
             second.expect("two nodes run").request_stop();
             assert_eq!(cluster.wait().await, ("node-2".to_owned(), Ok(())));
         });

@@ -2,8 +2,8 @@
 
 pub(crate) mod addresses;
 pub(crate) mod experiments;
-pub(crate) mod machine;
 pub(crate) mod open_files;
 pub(crate) mod permissions;
+pub(crate) mod resources;
 pub(crate) mod same_host;
 pub(crate) mod start_marker;

@@ -11,7 +11,7 @@ use quorate_trust::{CertificatePaths, replace_file};
 
 use super::files::{ClusterFiles, InitError, io_error, write_client};
 use super::init::{addresses, check_name};
-use crate::host::machine::HostResources;
+use crate::host::resources::HostResources;
 
 /// The documented minimum memory of a node.
 const NODE_MEMORY_MIB_MIN: u64 = 512;

@@ -5,10 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_server::RunningNode;
 use quorate_tests::free_address;
 
-use crate::common::{Cluster, edit, load, node, run, send_request, until};
+use crate::common::{Cluster, edit, load, node, run, send_request, start_alone, until};
 
 fn listen_elsewhere(config: &Path, key: &str, from: &str) -> String {
     let to = free_address();
@@ -109,7 +108,7 @@ fn assert_copy_is_rejected(mut cluster: Cluster) {
     let node = &cluster.report.nodes[2];
     listen_elsewhere(&copy, "quic_listen", &node.quic);
     let http = listen_elsewhere(&copy, "http_listen", &node.http);
-    let copy = RunningNode::start(load(&copy)).unwrap();
+    let copy = start_alone(load(&copy)).unwrap();
     until("the copy to serve HTTP", || {
         send_request("GET", &format!("http://{http}/healthz"), &[], "").status == 200
     });

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_server::{InitReport, NodeConfig, RunningNode, init_with_nodes};
+use quorate_server::{InitReport, Machine, NodeConfig, RunningNode, StartError, init_with_nodes};
 use quorate_tests::{OPEN_SETTINGS, free_address, remove_first_token};
 use tempfile::TempDir;
 
@@ -82,9 +82,14 @@ pub(crate) fn load(file: &Path) -> NodeConfig {
     NodeConfig::load(file, open_environment(), BTreeMap::new()).unwrap()
 }
 
+/// Starts a machine with one node.
+pub(crate) fn start_alone(config: NodeConfig) -> Result<Machine, StartError> {
+    Machine::start(vec![config]).map_err(|error| error.source)
+}
+
 pub(crate) struct Cluster {
     // Declared before the directory, so that no file is open when the directory is removed.
-    nodes: Vec<Option<RunningNode>>,
+    nodes: Vec<Option<Machine>>,
     pub(crate) report: InitReport,
     _dir: TempDir,
 }
@@ -140,7 +145,7 @@ impl Cluster {
     }
 
     pub(crate) fn start_node(&mut self, at: usize) {
-        self.nodes[at] = Some(RunningNode::start(load(self.config(at))).unwrap());
+        self.nodes[at] = Some(start_alone(load(self.config(at))).unwrap());
     }
 
     pub(crate) fn stop_node(&mut self, at: usize) {
@@ -153,7 +158,7 @@ impl Cluster {
     }
 
     pub(crate) fn node(&self, at: usize) -> &RunningNode {
-        self.nodes[at].as_ref().expect("it runs")
+        &self.nodes[at].as_ref().expect("it runs").nodes()[0]
     }
 
     pub(crate) fn config(&self, at: usize) -> &Path {

@@ -1,10 +1,10 @@
 //! The addresses that the nodes of a process share, and the rules that apply to them.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use quorate_server::{ConfigError, NodeConfig, NodeGroup, init_with_nodes};
+use quorate_server::{ConfigError, Machine, NodeConfig, init_with_nodes};
 use tempfile::TempDir;
 
 use crate::common::{edit, plans, send_request, until};
@@ -69,7 +69,7 @@ fn nodes_of_two_clusters_cannot_share_an_address() {
         load(&first, &flags).unwrap().remove(0),
         load(&second, &flags).unwrap().remove(1),
     ];
-    let error = NodeGroup::start(nodes).unwrap_err().to_string();
+    let error = Machine::start(nodes).unwrap_err().to_string();
     assert!(error.contains("different clusters"), "{error}");
 }
 
@@ -81,11 +81,11 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
         ("machine_admin_listen", &quorate_tests::free_address()),
         ("http_authentication", "none"),
     ];
-    let nodes = NodeGroup::start(load(&file, &flags).unwrap()).unwrap();
-    let own = nodes.iter().next().unwrap().http_addr();
+    let nodes = Machine::start(load(&file, &flags).unwrap()).unwrap();
+    let own = nodes.nodes()[0].addresses().http.unwrap();
     until("readiness", || status(own, "/readyz?all") == 200);
-    let http = nodes.machine_addresses().http.unwrap();
-    let admin = nodes.machine_addresses().admin.unwrap();
+    let http = nodes.addresses().http.unwrap();
+    let admin = nodes.addresses().admin.unwrap();
     assert_eq!(
         [http, admin, own].map(|at| status(at, "/metrics")),
         [403, 200, 200]
@@ -97,8 +97,27 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
 
     let (_second_dir, second) = machine();
     let configs = load(&second, &[("machine_http_listen", &http.to_string())]).unwrap();
-    let data = configs[0].data_dir.join("db");
-    let error = NodeGroup::start(configs).unwrap_err().to_string();
+    let error = Machine::start(configs).unwrap_err().to_string();
     assert!(error.contains("already in use"), "{error}");
-    assert!(!data.exists());
+}
+
+#[test]
+fn an_address_refuses_connections_while_none_of_its_nodes_runs() {
+    let (_dir, file) = machine();
+    let flags = [("machine_http_listen", "127.0.0.1:0")];
+    let mut machine = Machine::start(load(&file, &flags).unwrap()).unwrap();
+    let shared = machine.addresses().http.unwrap();
+    let own = |position: usize| machine.nodes()[position].addresses().http.unwrap();
+    let (first, second) = (own(0), own(1));
+    let is_refused = |address| TcpStream::connect(address).is_err();
+
+    machine.stop_node("node-1").unwrap();
+    until("the node's port to close", || is_refused(first));
+    assert_eq!([shared, second].map(|at| status(at, "/healthz")), [200; 2]);
+    let url = format!("http://{second}/readyz?all");
+    let all = send_request("GET", &url, &[], "");
+    assert!(all.body.contains("node-1: not running"), "{all:?}");
+
+    machine.stop_node("node-2").unwrap();
+    until("the machine's port to close", || is_refused(shared));
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_server::{DiskReserve, RunningNode};
+use quorate_server::DiskReserve;
 
-use crate::common::{Cluster, Reply, load, made, plans, run, send_request, until};
+use crate::common::{Cluster, Reply, load, made, plans, run, send_request, start_alone, until};
 
 fn json(reply: &Reply) -> serde_json::Value {
     assert_eq!(reply.status, 200, "{reply:?}");
@@ -97,7 +97,7 @@ fn a_node_with_a_nearly_full_disk_rejects_only_new_values() {
     let (_dir, report) = made(1);
     let mut config = load(&report.nodes[0].config);
     config.disk_reserve = DiskReserve::Bytes(0);
-    let node = RunningNode::start(config.clone()).unwrap();
+    let node = start_alone(config.clone()).unwrap();
     let url = |key: &str| format!("http://{}/v1/buckets/b/keys/{key}", report.nodes[0].http);
     let stored = send_request("PUT", &url("k"), &[], "x");
     assert_eq!(stored.status, 204);
@@ -105,7 +105,7 @@ fn a_node_with_a_nearly_full_disk_rejects_only_new_values() {
 
     // No disk is 100 % free, so the node always considers this disk full.
     config.disk_reserve = DiskReserve::Percent(100);
-    let node = RunningNode::start(config.clone()).unwrap();
+    let node = start_alone(config.clone()).unwrap();
     let rejected = send_request("PUT", &url("k"), &[], "y");
     assert_eq!(rejected.status, 507, "{rejected:?}");
     assert!(
@@ -137,7 +137,7 @@ fn a_node_with_a_nearly_full_disk_rejects_only_new_values() {
 
     // With enough free space the node accepts values again.
     config.disk_reserve = DiskReserve::Auto;
-    let node = RunningNode::start(config).unwrap();
+    let node = start_alone(config).unwrap();
     assert_eq!(send_request("PUT", &url("k"), &[], "y").status, 204);
     node.stop().unwrap();
 }

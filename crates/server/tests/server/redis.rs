@@ -20,7 +20,7 @@ fn start() -> Cluster {
 /// Sends all commands, a line each, before it reads a reply. Returns the replies as a client gets
 /// them.
 fn send_request(cluster: &Cluster, node: usize, commands: &str) -> String {
-    let address = cluster.node(node).redis_addr().unwrap();
+    let address = cluster.node(node).addresses().redis.unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     let timeout = Some(Duration::from_secs(60));
     stream.set_read_timeout(timeout).unwrap();

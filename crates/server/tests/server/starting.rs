@@ -4,12 +4,12 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
-use quorate_server::{RunningNode, StartError};
+use quorate_server::StartError;
 
-use crate::common::{Cluster, edit, load, made, run, send_request, until};
+use crate::common::{Cluster, edit, load, made, run, send_request, start_alone, until};
 
 fn rejection(file: &std::path::Path) -> String {
-    RunningNode::start(load(file))
+    start_alone(load(file))
         .expect_err("the node must not start")
         .to_string()
 }
@@ -17,11 +17,11 @@ fn rejection(file: &std::path::Path) -> String {
 #[test]
 fn a_directory_in_use_is_rejected() {
     let (_dir, report) = made(1);
-    let node = RunningNode::start(load(&report.nodes[0].config)).unwrap();
+    let node = start_alone(load(&report.nodes[0].config)).unwrap();
     let words = rejection(&report.nodes[0].config);
     assert!(words.contains("is in use by process"), "{words}");
     node.stop().unwrap();
-    RunningNode::start(load(&report.nodes[0].config))
+    start_alone(load(&report.nodes[0].config))
         .unwrap()
         .stop()
         .unwrap();
@@ -31,25 +31,25 @@ fn a_directory_in_use_is_rejected() {
 fn the_data_of_another_node_or_cluster_is_rejected() {
     let (_one, ours) = made(2);
     let (_two, theirs) = made(1);
-    RunningNode::start(load(&ours.nodes[0].config))
+    start_alone(load(&ours.nodes[0].config))
         .unwrap()
         .stop()
         .unwrap();
 
     let mut config = load(&ours.nodes[1].config);
     config.data_dir = ours.nodes[0].data_dir.clone();
-    let error = RunningNode::start(config).unwrap_err();
+    let error = start_alone(config).unwrap_err();
     assert!(matches!(error, StartError::NotThisNode { .. }), "{error}");
     assert!(error.to_string().contains("belongs to node-1"), "{error}");
 
     let mut config = load(&theirs.nodes[0].config);
     config.data_dir = ours.nodes[0].data_dir.clone();
-    let error = RunningNode::start(config).unwrap_err();
+    let error = start_alone(config).unwrap_err();
     assert!(error.to_string().contains(&ours.cluster), "{error}");
     assert!(error.to_string().contains(&theirs.cluster), "{error}");
 
     // The owner can still start with this directory.
-    RunningNode::start(load(&ours.nodes[0].config))
+    start_alone(load(&ours.nodes[0].config))
         .unwrap()
         .stop()
         .unwrap();
@@ -60,7 +60,7 @@ fn a_layout_that_was_edited_is_rejected() {
     let (_dir, report) = made(2);
     let config = load(&report.nodes[0].config);
     let layout = config.layout.clone();
-    RunningNode::start(config.clone()).unwrap().stop().unwrap();
+    start_alone(config.clone()).unwrap().stop().unwrap();
     edit(&layout, "\"weight\":1", "\"weight\":2");
     let words = rejection(&report.nodes[0].config);
     assert!(words.contains("layout mismatch"), "{words}");
@@ -68,7 +68,7 @@ fn a_layout_that_was_edited_is_rejected() {
     // A file with another layout version does not change the cluster's layout either, because the
     // other nodes provide that.
     edit(&layout, "\"version\":1", "\"version\":2");
-    let node = RunningNode::start(load(&report.nodes[0].config)).unwrap();
+    let node = start_alone(load(&report.nodes[0].config)).unwrap();
     let url = format!("http://{}/v1/cluster/layout", report.nodes[0].http);
     let mut response = ureq::get(&url).call().unwrap();
     let text = response.body_mut().read_to_string().unwrap();
@@ -87,7 +87,7 @@ fn a_layout_file_of_an_unknown_level_is_rejected_and_not_stored() {
         assert!(words.contains(advice), "{words}");
     }
     edit(&layout, "\"level\":3", "\"level\":2");
-    RunningNode::start(load(file)).unwrap().stop().unwrap();
+    start_alone(load(file)).unwrap().stop().unwrap();
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_port_in_use_is_named() {
         "{words}"
     );
     drop(taken);
-    RunningNode::start(load(&report.nodes[0].config))
+    start_alone(load(&report.nodes[0].config))
         .unwrap()
         .stop()
         .unwrap();
@@ -142,9 +142,9 @@ fn a_single_node_is_a_cluster() {
 fn a_starting_node_waits_for_all_others_before_it_is_ready() {
     let (_dir, report) = made(3);
     // node-3 never runs, and the others wait a second for it.
-    let other = RunningNode::start(load(&report.nodes[1].config)).unwrap();
+    let other = start_alone(load(&report.nodes[1].config)).unwrap();
     let began = Instant::now();
-    let node = RunningNode::start(load(&report.nodes[0].config)).unwrap();
+    let node = start_alone(load(&report.nodes[0].config)).unwrap();
     let url = format!("http://{}/readyz", report.nodes[0].http);
     until("node-1 to be ready without node-3", || {
         send_request("GET", &url, &[], "").status == 200

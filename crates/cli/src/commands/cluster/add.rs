@@ -23,15 +23,15 @@ pub(crate) async fn add(cluster: &ClusterArgs, nodes: &[NodeSpec]) -> Result<(),
     let known = client.layouts().await.map_err(Failure::new)?;
     let newest = known.live.newest();
     let member = |node: &NodeSpec| newest.node(node.id).filter(|found| found.name == node.name);
-    let sibling = nodes.iter().find_map(member);
+    let colocated = nodes.iter().find_map(member);
     let mut changes = BTreeMap::new();
     for node in nodes.iter().filter(|node| member(node).is_none()) {
         check_is_new(&known, node)?;
         let mut node = node.clone();
         // The machine may have been relocated, and all its nodes must be in the same place.
-        if let Some(sibling) = sibling {
-            node.region.clone_from(&sibling.region);
-            node.zone.clone_from(&sibling.zone);
+        if let Some(colocated) = colocated {
+            node.region.clone_from(&colocated.region);
+            node.zone.clone_from(&colocated.zone);
         }
         changes.insert(node.name.clone(), StagedChange::Join { node });
     }
@@ -47,7 +47,7 @@ pub(crate) async fn add(cluster: &ClusterArgs, nodes: &[NodeSpec]) -> Result<(),
     let apply = apply_staged(&changes, newest).map_err(Failure::new)?;
     let status = client.status().await.map_err(Failure::new)?;
     let mut missing = reachability_warnings(&known.live, &apply, &status);
-    // Siblings that are already members start only after this command, so do not wait for them.
+    // Colocated nodes that are already members start only after this command, so do not wait for them.
     missing.retain(|warning| !nodes.iter().any(|node| warning.nodes.contains(&node.name)));
     if !missing.is_empty() {
         let messages: Vec<_> = missing.into_iter().map(|warning| warning.message).collect();

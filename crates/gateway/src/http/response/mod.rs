@@ -5,7 +5,6 @@ pub(crate) mod crdt;
 pub(crate) mod date;
 pub(crate) mod degraded;
 pub(crate) mod explain;
-pub(crate) mod exposition;
 pub(crate) mod fencing;
 pub(crate) mod memory;
 pub(crate) mod render;

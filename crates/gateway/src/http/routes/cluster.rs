@@ -16,10 +16,9 @@ use quorate_report::{
 };
 use quorate_ring::Layout;
 
-use crate::http::gateway::Gateway;
+use crate::http::node_set::{MetricsFormat, NodeSet};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::{accept, trace};
-use crate::http::response::exposition;
 use crate::http::response::render::{ok, ok_json};
 use crate::shared::access::RestrictedBackend;
 use crate::shared::backend::parse_layout;
@@ -30,24 +29,19 @@ const PROMETHEUS: HeaderValue =
 const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-/// Serves the metrics of the node or machine, in the format that the client accepts.
-pub(crate) async fn metrics(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
-    let text = if gateway.is_machine_address {
-        gateway.backend.machine_metrics().await?
+/// Serves the metrics of the nodes at this address, in the format that the client accepts.
+pub(crate) async fn metrics(
+    backend: &RestrictedBackend,
+    nodes: &dyn NodeSet,
+    parts: &Parts,
+) -> Result<HttpResponse, Problem> {
+    backend.check_metrics()?;
+    let (format, content_type) = if accept::wants_open_metrics(&parts.headers) {
+        (MetricsFormat::OpenMetrics, OPEN_METRICS)
     } else {
-        gateway.backend.metrics()?
+        (MetricsFormat::Prometheus, PROMETHEUS)
     };
-    let mut response = if accept::wants_open_metrics(&parts.headers) {
-        ok(OPEN_METRICS, text)
-    } else if gateway.is_machine_address {
-        // Use a blocking task: a machine's text has megabytes, and this thread serves a node.
-        let text = tokio::task::spawn_blocking(move || exposition::to_prometheus(&text))
-            .await
-            .unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        ok(PROMETHEUS, text)
-    } else {
-        ok(PROMETHEUS, exposition::to_prometheus(&text))
-    };
+    let mut response = ok(content_type, nodes.metrics(format).await?);
     let accept = HeaderValue::from_static("accept");
     response.headers_mut().insert(VARY, accept);
     Ok(response)

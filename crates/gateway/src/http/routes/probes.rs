@@ -1,37 +1,29 @@
-//! `/healthz` and `/readyz`. At a machine address, they describe all nodes of the machine.
+//! `/healthz` and `/readyz`. They describe the nodes that serve the address.
 
 use axum::http::HeaderValue;
 use axum::http::request::Parts;
 use axum::response::Response as HttpResponse;
 
-use crate::http::gateway::Gateway;
+use crate::http::node_set::{NodeSet, Probe};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params;
 use crate::http::response::render;
-use crate::shared::backend::MachineProbe;
 
-pub(crate) fn liveness(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
+pub(crate) fn liveness(nodes: &dyn NodeSet, parts: &Parts) -> Result<HttpResponse, Problem> {
     if params::parse_probe(parts.uri.query())? {
         let detail = "parameter 'all' applies only to /readyz.";
         return Err(Problem::new(ProblemKind::BadParameter, detail).with_member("parameter", "all"));
     }
-    let alive = if gateway.is_machine_address {
-        gateway.backend.probe_machine(MachineProbe::NoneHangs)
-    } else {
-        Ok(())
-    };
-    respond(alive, "alive\n")
+    respond(nodes.probe(Probe::NoneHangs), "alive\n")
 }
 
-pub(crate) fn readiness(gateway: &Gateway, parts: &Parts) -> Result<HttpResponse, Problem> {
-    let ready = if params::parse_probe(parts.uri.query())? {
-        gateway.backend.probe_machine(MachineProbe::AllReady)
-    } else if gateway.is_machine_address {
-        gateway.backend.probe_machine(MachineProbe::AnyReady)
+pub(crate) fn readiness(nodes: &dyn NodeSet, parts: &Parts) -> Result<HttpResponse, Problem> {
+    let probe = if params::parse_probe(parts.uri.query())? {
+        Probe::ProcessReady
     } else {
-        gateway.backend.ready()
+        Probe::AnyReady
     };
-    respond(ready, "ready\n")
+    respond(nodes.probe(probe), "ready\n")
 }
 
 fn respond(result: Result<(), String>, text: &'static str) -> Result<HttpResponse, Problem> {

@@ -47,7 +47,7 @@ pub(super) struct Connection {
     session: Session,
     client: ClientAddress,
     address: SocketAddr,
-    local: ServedAddress,
+    local: Arc<ServedAddress>,
     slot: Arc<OpenConnection>,
     /// The commands queued since `MULTI`.
     multi: Option<MultiQueue>,
@@ -102,7 +102,7 @@ impl Connection {
         frontend: Arc<Frontend>,
         client: ClientAddress,
         address: SocketAddr,
-        local: ServedAddress,
+        local: Arc<ServedAddress>,
         slot: Arc<OpenConnection>,
     ) -> Connection {
         Connection {
@@ -542,9 +542,8 @@ impl Connection {
                     .await
             }
             P::Info => {
-                let stats = frontend.stats_at(self.local);
                 let text = info(
-                    &stats,
+                    &self.local.stats,
                     &frontend.key_counts,
                     &caller.backend,
                     self.local.port,

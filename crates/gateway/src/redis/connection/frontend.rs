@@ -7,8 +7,8 @@
 //! handover of a shared one could disconnect all subscribers of the machine.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::info::KeyCounts;
 use crate::redis::execution::executor::Executor;
@@ -26,7 +26,7 @@ use crate::shared::resource_pool::ResourcePool;
 /// The state that makes the Redis frontends of one machine behave like one server. Clones share it.
 ///
 /// It owns no tasks, so it outlives the runtime of any frontend. All frontends that share it must
-/// serve the same cluster. A frontend without siblings uses a new default value.
+/// serve the same cluster. A standalone gateway uses a new default value.
 #[derive(Clone, Default)]
 pub struct SharedRedisState {
     scripts: Arc<ScriptCaches>,
@@ -34,7 +34,6 @@ pub struct SharedRedisState {
     channels: Arc<MachineChannels>,
     cursors: Arc<ScanCursors>,
     key_counts: Arc<KeyCounts>,
-    stats: Arc<Mutex<Vec<Arc<RedisStats>>>>,
     last_id: Arc<AtomicI64>,
 }
 
@@ -42,12 +41,6 @@ impl SharedRedisState {
     /// Returns a positive id that is unique on this machine.
     fn new_id(&self) -> i64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
-    }
-
-    /// Returns the statistics of all frontends. Stopped ones remain, so that no total decreases.
-    fn stats(&self) -> MutexGuard<'_, Vec<Arc<RedisStats>>> {
-        // Nothing panics under this lock.
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -58,11 +51,10 @@ impl fmt::Debug for SharedRedisState {
 }
 
 /// The address to which a client has connected.
-#[derive(Clone, Copy)]
 pub(super) struct ServedAddress {
     pub(super) port: u16,
-    /// Whether all nodes of the machine share the address.
-    pub(super) is_machine_address: bool,
+    /// The statistics of all frontends that serve the address.
+    pub(super) stats: Vec<Arc<RedisStats>>,
 }
 
 /// State shared by a frontend's connections.
@@ -90,11 +82,6 @@ impl Frontend {
         let scripts = ScriptEngine::new(settings, Arc::clone(&shared.scripts));
         let executor = Executor::new(scripts, shared.new_id(), Arc::clone(&shared.queues));
         let cluster = new_cluster_client(&backend);
-        // A node may keep its statistics when it restarts.
-        shared
-            .stats()
-            .retain(|stats| !Arc::ptr_eq(stats, &context.stats));
-        shared.stats().push(Arc::clone(&context.stats));
         Frontend {
             channels: ChannelRegistry::new(cluster, &context.limits, &shared.channels),
             executor: Arc::new(executor),
@@ -105,15 +92,6 @@ impl Frontend {
             backend,
             context: Arc::new(context),
             shared,
-        }
-    }
-
-    /// Returns the statistics of all frontends that serve an address.
-    pub(super) fn stats_at(&self, address: ServedAddress) -> Vec<Arc<RedisStats>> {
-        if address.is_machine_address {
-            self.shared.stats().clone()
-        } else {
-            vec![Arc::clone(&self.context.stats)]
         }
     }
 

@@ -55,21 +55,22 @@ impl RedisFrontend {
     }
 
     /// Serves one address until `shutdown` completes, then closes its connections, and waits for
-    /// their commands in flight. Requires a tokio runtime with I/O and timers enabled.
+    /// their commands in flight. `INFO` adds up `stats`, the statistics of all frontends that serve
+    /// the address. Requires a tokio runtime with I/O and timers enabled.
     pub async fn serve(
         &self,
         listener: Listener,
         tls: Option<Arc<ServerTls>>,
+        stats: Vec<Arc<RedisStats>>,
         shutdown: impl Future<Output = ()>,
     ) {
         let (closing_sender, closing) = tokio::sync::watch::channel(false);
-        let local = ServedAddress {
-            port: listener.local_addr().map_or(0, |address| address.port()),
-            is_machine_address: listener.is_machine_address(),
-        };
+        let port = listener.local_addr().port();
+        let local = Arc::new(ServedAddress { port, stats });
         let connect = |stream, client, slot: Arc<OpenConnection>| {
             let frontend = Arc::clone(&self.frontend);
             let tls = tls.clone();
+            let local = Arc::clone(&local);
             let closing = closing.clone();
             Arc::clone(&slot).serve(stream, move |stream| {
                 serve_connection(frontend, stream, tls, client, local, slot, closing)
@@ -105,7 +106,7 @@ async fn serve_connection(
     stream: TcpStream,
     tls: Option<Arc<ServerTls>>,
     client: ClientAddress,
-    local: ServedAddress,
+    local: Arc<ServedAddress>,
     slot: Arc<OpenConnection>,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {

@@ -15,9 +15,9 @@ use crate::shared::run_queue;
 pub(crate) struct Executor {
     pub(crate) scripts: ScriptEngine,
     frontend: FrontendId,
-    /// The queues that the frontend shares with its siblings.
+    /// The queues that the frontend shares with its colocated nodes.
     shared_queues: Arc<TransactionQueues>,
-    /// The queues for the time in which the frontend must not work with its siblings.
+    /// The queues for the time in which the frontend must not work with its colocated nodes.
     private_queues: Arc<TransactionQueues>,
 }
 
@@ -47,7 +47,7 @@ impl Executor {
         };
         let caller = Arc::clone(&transactions[0].caller);
         // A node that is not ready may have stale credentials. One with scripting disabled must not
-        // run its siblings' scripts.
+        // run its colocated nodes' scripts.
         let queues = if caller.backend.ready().is_err() || caller.context.rules.rejects_scripts {
             &self.private_queues
         } else {
@@ -59,7 +59,7 @@ impl Executor {
         };
         let id = (script_owner(&caller), hash_tag);
         let (results, extra_reads) = queues.submit(id, self.frontend, transactions, start).await;
-        // The connection waits for its quota, because a wait during the turn would delay siblings.
+        // The connection waits for its quota, because a wait during the turn would delay colocated nodes.
         charge_reads(&caller, extra_reads).await;
         results
     }

@@ -2,7 +2,7 @@
 //! al., 2010).
 //!
 //! The frontend of a queue's first transaction has the *turn*: it runs the next batch, which also
-//! contains the transactions of its siblings. No task outlives its node, so a node can restart at
+//! contains the transactions of its colocated nodes. No task outlives its node, so a node can restart at
 //! any time. Each frontend has its own thread, which may also hang. The turn is therefore a lease,
 //! and waiting connections evict a frontend that does not renew it.
 //!
@@ -37,7 +37,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Identifies a transaction queue by its owner (credential and bucket) and hash tag.
 pub(super) type QueueId = (Owner, Bytes);
 
-/// Identifies a frontend among its siblings. A node that restarts gets a new id.
+/// Identifies a frontend among its colocated nodes. A node that restarts gets a new id.
 pub(crate) type FrontendId = i64;
 
 /// The queued transactions, per owner and hash tag.
@@ -76,7 +76,7 @@ enum TurnState {
 #[derive(Clone, Copy)]
 enum Lease {
     RenewedAt(Instant),
-    /// A sibling noticed at this time that a renewal is missing.
+    /// A colocated node noticed at this time that a renewal is missing.
     OverdueAt(Instant),
 }
 
@@ -171,7 +171,7 @@ impl TransactionQueues {
                     () = waiter.wakeup.notified() => {}
                     () = tokio::time::sleep(RENEWAL_INTERVAL) => {}
                 }
-                waiter.evict_stalled_sibling();
+                waiter.evict_stalled_holder();
                 let turn = waiter.try_take_turn(&mut self.lock());
                 if let Some(turn) = turn {
                     start(turn);
@@ -267,8 +267,8 @@ impl Waiter<'_> {
         (receivers, self.try_take_turn(&mut table))
     }
 
-    /// Passes the turn on if a sibling has it, and its lease has ended.
-    fn evict_stalled_sibling(&self) {
+    /// Passes the turn on if a colocated node has it, and its lease has ended.
+    fn evict_stalled_holder(&self) {
         let now = Instant::now();
         let mut table = self.queues.lock();
         let Some(queue) = table.queues.get_mut(&self.id) else {

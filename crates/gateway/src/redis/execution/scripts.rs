@@ -124,7 +124,7 @@ impl ScriptEngine {
     }
 
     fn cache_script(&self, caller: &ClientContext, script: &Script) {
-        // Free a full cache outside the lock, which the siblings need too.
+        // Free a full cache outside the lock, which the colocated nodes need too.
         let _evicted = self.with_cache(caller, |cache| {
             if cache.by_digest.contains_key(script.digest()) {
                 return None;
@@ -210,7 +210,7 @@ impl ScriptEngine {
                 Ok(Reply::Array(known.map(Reply::flag).collect()))
             }
             ("flush", [] | [_]) => {
-                // The siblings share the cache, and this node may have missed a revocation.
+                // The colocated nodes share the cache, and this node may have missed a revocation.
                 let ready = caller.backend.ready();
                 ready.map_err(|reason| Error::Loading(reason.into()))?;
                 self.with_cache(caller, std::mem::take);

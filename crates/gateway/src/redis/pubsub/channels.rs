@@ -5,7 +5,7 @@
 //! distributed like messages.
 //!
 //! Each frontend of a machine has its own feed and subscribers, so a node's failure affects only
-//! its own connections. `PUBLISH` also counts the subscribers of the siblings.
+//! its own connections. `PUBLISH` also counts the subscribers of the colocated nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -13,7 +13,8 @@ use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_access::{AccessTable, AuthError, Credential, Grant};
 use quorate_gateway::{
-    AccessRules, Backend, BoxFuture, ConnectionStats, HttpFrontend, Limits, router,
+    AccessRules, Backend, BoxFuture, ConnectionStats, HttpFrontend, Limits, MetricsFormat, NodeSet,
+    Probe, router,
 };
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition, Consistency,
@@ -466,7 +467,8 @@ impl TestGateway {
 
     pub(crate) fn with_rules(limits: Limits, rules: AccessRules) -> Self {
         let store = Store::default();
-        let router = router(Arc::new(store.clone()), limits, rules);
+        let nodes = Arc::new(OneNode(store.clone()));
+        let router = router(Arc::new(store.clone()), nodes, limits, rules);
         TestGateway { store, router }
     }
 
@@ -594,4 +596,24 @@ impl Reply {
         assert_eq!(self.status.as_u16(), status, "{self:?}");
         self
     }
+}
+
+/// A set of one node, which is ready if its store is.
+pub(crate) struct OneNode(Store);
+
+impl NodeSet for OneNode {
+    fn probe(&self, probe: Probe) -> Result<(), String> {
+        match probe {
+            Probe::NoneHangs => Ok(()),
+            Probe::AnyReady | Probe::ProcessReady => self.0.ready(),
+        }
+    }
+
+    fn metrics(&self, _: MetricsFormat) -> BoxFuture<'_, Result<String, Rejection>> {
+        Box::pin(async { Ok("quorate_ready 1\n# EOF\n".to_owned()) })
+    }
+}
+
+pub(crate) fn ready_node() -> Arc<OneNode> {
+    Arc::new(OneNode(Store::default()))
 }

@@ -1,9 +1,9 @@
 //! The counters of the node's events.
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::registry::Registry;
 use quorate_node::Event;
 
+use super::registry::Registry;
 use super::table::by_variant;
 
 by_variant! {
@@ -175,7 +175,7 @@ impl EventCounters {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let counters = METRICS.iter().map(|(name, help)| {
             let counter = Counter::default();
-            registry.register(*name, *help, counter.clone());
+            registry.register(name, help, counter.clone());
             counter
         });
         EventCounters(counters.collect())

@@ -3,12 +3,14 @@
 use std::sync::{Arc, OnceLock};
 use std::time::UNIX_EPOCH;
 
-use prometheus_client::registry::Registry;
 use quorate_client::Client;
+use quorate_gateway::MetricsFormat;
 
 use super::http::{FrontendStats, HttpMetrics};
-use super::table::{encode_text, new_registry, scraped};
-use super::{process, redis};
+use super::redis;
+use super::registry::Registry;
+use super::scrape::Scrape;
+use super::table::scraped;
 
 /// The metrics of the HTTP API, of the Redis frontend, of the client, and of the process.
 #[derive(Debug)]
@@ -19,7 +21,7 @@ pub(crate) struct GatewayMetrics {
 
 impl GatewayMetrics {
     pub(crate) fn new(frontends: &FrontendStats, client: &Arc<OnceLock<Client>>) -> GatewayMetrics {
-        let mut registry = new_registry();
+        let mut registry = Registry::with_build_info();
         let http = HttpMetrics::register(&mut registry, &frontends.http);
         redis::register(&mut registry, &frontends.redis);
         let stats = |client: &OnceLock<Client>| {
@@ -41,9 +43,11 @@ impl GatewayMetrics {
         GatewayMetrics { registry, http }
     }
 
-    /// Encodes all metrics as OpenMetrics text.
-    pub(crate) fn text(&self) -> String {
-        encode_text(&[&self.registry, &process::registry()])
+    /// Encodes all metrics.
+    pub(crate) fn text(&self, format: MetricsFormat) -> String {
+        let mut scrape = Scrape::default();
+        scrape.add(None, self.registry.clone());
+        scrape.encode(format)
     }
 }
 

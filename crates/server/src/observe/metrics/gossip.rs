@@ -4,7 +4,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_gossip::{GossipStats, State};
 
-use super::table::{LabelledMetric, SetMetric as _, metrics};
+use super::registry::Family;
+use super::table::{SetMetric as _, metrics};
 
 /// All states with their labels.
 const STATES: [(State, &str); 3] = [
@@ -16,7 +17,7 @@ const STATES: [(State, &str); 3] = [
 metrics! {
     /// The number of peers in each gossip state.
     Members {
-        gossip_members: LabelledMetric<Gauge>,
+        gossip_members: Family<Gauge>,
             "Peers by gossip state, including nodes outside the layout";
     }
 }

@@ -1,18 +1,20 @@
 //! The metrics of the HTTP API.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::registry::Registry;
 use quorate_gateway::{ConnectionStats, RedisStats};
 
-use super::table::{LabelledMetric, metrics, metrics_by_label, scraped};
+use super::registry::{Family, Registry};
+use super::table::{metrics, metrics_by_label, scraped};
 
-/// HTTP and Redis frontend counters.
+/// HTTP and Redis frontend counters. They outlive a node's restarts, so that no total in a machine's
+/// `INFO` decreases.
 #[derive(Debug, Default)]
 pub(crate) struct FrontendStats {
     pub(crate) http: Arc<ConnectionStats>,
     pub(crate) redis: Arc<RedisStats>,
+    pub(super) redis_samples: Mutex<super::redis::SampleHistory>,
 }
 
 /// The HTTP status classes.
@@ -21,7 +23,7 @@ const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 metrics! {
     /// The responses of the HTTP API.
     Responses {
-        http_responses: LabelledMetric<Counter>, "HTTP responses, by status class";
+        http_responses: Family<Counter>, "HTTP responses, by status class";
         http_requests_throttled: Counter,
             "HTTP requests rejected by per-token rate limits";
     }

@@ -1,4 +1,4 @@
-//! The metrics of a node, exported at `/metrics` in the OpenMetrics text format for Prometheus.
+//! The metrics of a node, exported at `/metrics` for Prometheus.
 //!
 //! Each node has its own registry, because several nodes may run in one process. The counters are
 //! looked up when the node starts. Counting a request then takes only atomic additions, without
@@ -15,13 +15,14 @@ mod gateway;
 mod gossip;
 mod http;
 mod labels;
-mod machine;
 mod maintenance;
 mod node;
 mod notify;
 mod process;
 mod redis;
 mod regions;
+mod registry;
+mod scrape;
 mod table;
 mod traffic;
 mod warnings;
@@ -33,8 +34,6 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
-use quorate_gateway::RedisStats;
 use quorate_node::{Node, WorkClass};
 use quorate_protocol::{
     KeyContent, KeyResponse, PendingHints, Rejection, ReplicaRequest, Request, Response,
@@ -46,8 +45,9 @@ pub(crate) use gateway::GatewayMetrics;
 pub(crate) use http::FrontendStats;
 use labels::{OPERATIONS, OUTCOMES, REASONS, REPLICA_REQUESTS};
 pub(crate) use labels::{Operation, reason_name};
-pub(crate) use machine::{MachineEncoder, ScrapedNode};
 pub(crate) use node::NodeSample;
+use registry::Registry;
+pub(crate) use scrape::{Scrape, ScrapeEncoder};
 pub(crate) use table::SetMetric;
 use table::{DurationHistogram, metrics_by_label, or_unknown};
 
@@ -81,14 +81,17 @@ pub(crate) struct Metrics {
     /// The region pairs that currently have exported series.
     region_pairs: Mutex<BTreeSet<regions::RegionPair>>,
     samples: Mutex<traffic::SampleHistory>,
-    redis: Arc<RedisStats>,
-    redis_samples: Mutex<redis::SampleHistory>,
+    frontends: Arc<FrontendStats>,
     registry: Registry,
 }
 
 impl Metrics {
-    pub(crate) fn new(own: &NodeSpec, storage: &Arc<Counters>, frontends: &FrontendStats) -> Self {
-        let mut registry = table::new_registry();
+    pub(crate) fn new(
+        own: &NodeSpec,
+        storage: &Arc<Counters>,
+        frontends: &Arc<FrontendStats>,
+    ) -> Self {
+        let mut registry = Registry::with_build_info();
         let info = Info::new(vec![
             ("id", own.id.0.to_string()),
             ("name", own.name.clone()),
@@ -100,7 +103,7 @@ impl Metrics {
         let requests = OPERATIONS.map(|operation| {
             OUTCOMES.map(|outcome| {
                 let labels = [("operation", operation), ("outcome", outcome)];
-                work.requests.get_or_create_owned(&labels)
+                work.requests.get_or_create(&labels)
             })
         });
         let metrics = Metrics {
@@ -127,8 +130,7 @@ impl Metrics {
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),
-            redis: Arc::clone(&frontends.redis),
-            redis_samples: Mutex::default(),
+            frontends: Arc::clone(frontends),
             registry: {
                 process::register_storage(&mut registry, storage);
                 redis::register(&mut registry, &frontends.redis);
@@ -142,11 +144,6 @@ impl Metrics {
         metrics.members.update(&[]);
         metrics.health.disk_free_bytes.report(or_unknown(None));
         metrics
-    }
-
-    /// Encodes all metrics as OpenMetrics text.
-    pub(crate) fn text(&self) -> String {
-        table::encode_text(&[&self.registry, &process::registry()])
     }
 
     /// Counts a request from one of this node's clients.
@@ -225,8 +222,8 @@ impl Metrics {
     pub(crate) fn add_peers<'a>(&self, peers: impl IntoIterator<Item = &'a String>) {
         for peer in peers {
             let label = [("peer", peer.clone())];
-            drop(self.work.hints_pending.get_or_create(&label));
-            drop(self.work.hints_pending_bytes.get_or_create(&label));
+            self.work.hints_pending.get_or_create(&label);
+            self.work.hints_pending_bytes.get_or_create(&label);
         }
     }
 

@@ -3,23 +3,23 @@
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_node::{HostStats, Node};
 use quorate_protocol::{BackupStatus, LargestPartitionStats};
 use quorate_storage::Stats;
 
-use super::table::{DurationHistogram, LabelledMetric, metrics, or_unknown};
+use super::registry::Family;
+use super::table::{DurationHistogram, metrics, or_unknown};
 
 /// A gauge labelled by peer name.
-type ByPeer = Family<[(&'static str, String); 1], Gauge>;
+type ByPeer = Family<Gauge, String>;
 
 metrics! {
     /// The requests and messages of a node.
     Work {
-        requests: LabelledMetric<Counter, 2>,
+        requests: Family<Counter, &'static str, 2>,
             "Completed client requests, by operation and outcome";
-        request_duration_seconds: LabelledMetric<DurationHistogram>,
+        request_duration_seconds: Family<DurationHistogram>,
             "Client request latency including queueing, by operation";
         queueing_delay_seconds: DurationHistogram,
             "Maximum message processing latency per event loop iteration, including queueing";
@@ -27,7 +27,7 @@ metrics! {
             requests";
         concurrency_limit: Gauge,
             "Adaptive concurrency limit for small requests; 0 if inactive";
-        background_seconds: LabelledMetric<Counter<f64, AtomicU64>>,
+        background_seconds: Family<Counter<f64, AtomicU64>>,
             "Event loop time spent on background work, by class";
         background_share_percent: Gauge,
             "Share of event loop time available to background work under load";
@@ -36,9 +36,9 @@ metrics! {
              process pauses and waits for a CPU";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
-        rejected: LabelledMetric<Counter>,
+        rejected: Family<Counter>,
             "Client requests rejected (not applied), by reason";
-        replica_requests: LabelledMetric<Counter>,
+        replica_requests: Family<Counter>,
             "Replica requests received from peers, by kind";
         requests_in_flight: Gauge, "In-flight requests coordinated or forwarded by this node";
         put_bytes: Counter, "Value bytes written by clients";
@@ -114,8 +114,6 @@ pub(crate) struct NodeSample<'a> {
 metrics! {
     /// The state of the node and of its disk.
     Health(sample: &NodeSample<'_>) {
-        ready: Gauge = sample.node.ready().is_ok(),
-            "1 if the node is ready to serve quorum requests in its region";
         unhealthy: Gauge = sample.node.symptom().is_some(),
             "1 if the node is unhealthy (high latency, flapping or stalled disk)";
         avoided_nodes: Gauge = sample.node.avoided().len(),

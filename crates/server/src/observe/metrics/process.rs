@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use prometheus_client::registry::Registry;
 use quorate_rocks::Counters;
 
-use super::table::{MICRO, PREFIX, StorageHistogram, or_unknown, scraped};
+use super::registry::Registry;
+use super::table::{MICRO, StorageHistogram, or_unknown, scraped};
 use crate::observe::log_queue::LogQueue;
 
 pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>) {
@@ -43,7 +43,7 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
 
 /// Returns the metrics of the process. Nodes in the same process report the same values.
 pub(super) fn registry() -> Registry {
-    let mut registry = Registry::with_prefix(PREFIX);
+    let mut registry = Registry::default();
     scraped!(registry, {
         process_log_lines_dropped: Counter = LogQueue::get().map_or(0, LogQueue::dropped_lines),
             "Log and audit lines dropped because standard error was blocked or failed";

@@ -2,15 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::registry::Registry;
+use prometheus_client::metrics::counter::ConstCounter;
 use quorate_gateway::{CommandCount, Outcome, RedisStats};
 use quorate_protocol::{RedisRejection, RedisTraffic};
 
+use super::registry::{Metric, Registry, Series};
 use super::table::scraped;
 use super::traffic::SECONDS;
 
@@ -40,22 +38,22 @@ pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
 #[derive(Debug)]
 struct CommandCounters(Arc<RedisStats>);
 
-impl EncodeMetric for CommandCounters {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+impl Metric for CommandCounters {
+    fn series(self: Arc<Self>) -> Vec<Series> {
         // Always export this series, so that queries find the metric on an idle node.
         let mut counts = BTreeMap::from([(("unknown", Outcome::Unsupported), 0)]);
         let counted = self.0.commands().into_iter();
         counts.extend(counted.map(|c| ((c.name, c.outcome), c.count)));
-        for ((name, outcome), count) in counts {
-            let labels = [("command", name), ("outcome", outcome.name())];
-            let mut series = encoder.encode_family(&labels)?;
-            series.encode_counter::<NoLabelSet, u64, f64>(&count, None)?;
-        }
-        Ok(())
-    }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Counter
+        counts
+            .into_iter()
+            .map(|((name, outcome), count)| Series {
+                labels: vec![
+                    ("command", name.to_owned()),
+                    ("outcome", outcome.name().to_owned()),
+                ],
+                value: Arc::new(ConstCounter::new(count)),
+            })
+            .collect()
     }
 }
 

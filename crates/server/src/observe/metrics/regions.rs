@@ -4,28 +4,28 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_protocol::RegionLink;
 
+use super::registry::Family;
 use super::table::metrics;
 use super::{Metrics, lock};
 
 /// This node's region and another region.
 pub(super) type RegionPair = [(&'static str, String); 2];
-type SecondsByPair = Family<RegionPair, Gauge<f64, AtomicU64>>;
+type SecondsByPair = Family<Gauge<f64, AtomicU64>, String, 2>;
 
 metrics! {
     /// The links to other regions.
     Regions {
-        region_reachable: Family<RegionPair, Gauge>,
+        region_reachable: Family<Gauge, String, 2>,
             "1 if connected to at least one node in the remote region";
         region_round_trip_seconds: SecondsByPair,
             "Round-trip time to the nearest node in the remote region; -1 if unknown";
         region_replication_lag_seconds: SecondsByPair,
             "Replication lag to the remote region (p99); after an outage, time since the outage \
              started, until anti-entropy catches up";
-        region_sent_bytes: Family<RegionPair, Counter>,
+        region_sent_bytes: Family<Counter, String, 2>,
             "UDP bytes sent to the remote region";
     }
 }

@@ -1,17 +1,16 @@
-//! Macros that define metrics as tables, and the encoding of metrics for a scrape.
+//! Macros that define metrics as tables, and the kinds of metrics that the library lacks.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::info::Info;
-use prometheus_client::metrics::{MetricType, TypedMetric};
-use prometheus_client::registry::Registry;
 use quorate_rocks::{Counters, Distribution};
+
+use super::registry::Family;
 
 /// The bounds of the histogram buckets, in microseconds. They range from a read in memory to 30
 /// seconds, six times the default timeout.
@@ -20,14 +19,7 @@ const REQUEST_BOUNDS_US: &[u64] = &[
     1_000_000, 2_000_000, 5_000_000, 30_000_000,
 ];
 
-/// The first word of all metric names.
-pub(super) const PREFIX: &str = "quorate";
-
 pub(super) const MICRO: f64 = 1e-6;
-
-/// A metric with `N` labels, whose values are known in advance.
-pub(super) type LabelledMetric<M, const N: usize = 1> =
-    Family<[(&'static str, &'static str); N], M>;
 
 /// Defines a group of metrics, with one row per metric: name, type and help text. Each row becomes
 /// a field, and `register` registers them in order.
@@ -42,7 +34,7 @@ macro_rules! metrics {
         }
 
         impl $group {
-            pub(super) fn register(registry: &mut prometheus_client::registry::Registry) -> Self {
+            pub(super) fn register(registry: &mut super::registry::Registry) -> Self {
                 let group = Self::default();
                 $(registry.register(stringify!($name), $help, group.$name.clone());)*
                 group
@@ -100,33 +92,15 @@ macro_rules! by_variant {
 
 pub(super) use {by_variant, metrics, scraped};
 
-/// Creates a registry that contains only the build information.
-pub(super) fn new_registry() -> Registry {
-    let mut registry = Registry::with_prefix(PREFIX);
-    let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.register("build", "Build information", info);
-    registry
-}
-
-/// Encodes all metrics as OpenMetrics text.
-pub(super) fn encode_text(registries: &[&Registry]) -> String {
-    let mut out = String::with_capacity(32 * 1024);
-    for registry in registries {
-        text::encode_registry(&mut out, registry).expect("writing to memory succeeds");
-    }
-    text::encode_eof(&mut out).expect("writing to memory succeeds");
-    out
-}
-
 /// Looks up the metric for each value of a label, so that counting needs no lookup.
 pub(super) fn metrics_by_label<M: Clone + Default>(
-    family: &LabelledMetric<M>,
+    family: &Family<M>,
     label: &'static str,
     values: &[&'static str],
 ) -> Vec<M> {
     values
         .iter()
-        .map(|value| family.get_or_create_owned(&[(label, *value)]))
+        .map(|value| family.get_or_create(&[(label, *value)]))
         .collect()
 }
 
@@ -199,10 +173,6 @@ impl Default for DurationHistogram {
     fn default() -> Self {
         DurationHistogram(Arc::new(Distribution::new(REQUEST_BOUNDS_US)))
     }
-}
-
-impl TypedMetric for DurationHistogram {
-    const TYPE: MetricType = MetricType::Histogram;
 }
 
 impl EncodeMetric for DurationHistogram {

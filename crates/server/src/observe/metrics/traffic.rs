@@ -108,8 +108,8 @@ impl Metrics {
 
     /// Like [`Self::recent_traffic`], for Redis commands.
     pub(crate) fn recent_redis_traffic(&self) -> RedisTraffic {
-        let mut samples = lock(&self.redis_samples);
-        samples.take(&self.redis)
+        let mut samples = lock(&self.frontends.redis_samples);
+        samples.take(&self.frontends.redis)
     }
 
     fn sample(&self) -> TrafficSample {

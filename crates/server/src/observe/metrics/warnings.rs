@@ -4,14 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use quorate_report::{LocalChecks, WarningCode};
 
+use super::registry::{Family, Registry};
 use super::table::{SetMetric, metrics, scraped};
 
-type GaugeByTwoLabels = Family<[(&'static str, String); 2], Gauge>;
+type GaugeByTwoLabels = Family<Gauge, String, 2>;
 
 metrics! {
     /// The results and inputs of health checks.

@@ -1,0 +1,234 @@
+//! Dispatches incoming messages from peers and QUIC clients.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_access::audit::Actor;
+use quorate_gateway::RequestSource;
+use quorate_node::Input;
+use quorate_protocol::{
+    AddressMessage, CertificateMessage, CertificateResponse, Flow, Hello, Message, Rejection,
+    ReplicaReply, ReplicaRequest, Request, Response,
+};
+use quorate_ring::NodeId;
+use quorate_transport::Identity;
+
+use super::Driver;
+use super::client_limits::reserve_response;
+use super::requests::{Responder, try_deduct_queue_time};
+use crate::node::event::{ConnectionId, Direction};
+
+impl Driver {
+    pub(super) fn on_frame(&mut self, id: ConnectionId, frame: &Bytes, since: Instant) {
+        // Drop the frame if the connection was closed, as after a protocol violation earlier in the
+        // same batch.
+        let Some(link) = self.connections.get(id) else {
+            return;
+        };
+        let bytes = frame.len() as u64;
+        self.metrics.work.quic_received_bytes.inc_by(bytes);
+        let generation = link.sender.peer_name().generation;
+        match AddressMessage::decode(frame) {
+            Some(Ok(message)) => return self.on_address_message(id, message),
+            Some(Err(error)) => return self.close_for_violation(id, &error.to_string()),
+            None => {}
+        }
+        // The driver handles certificate messages itself, because the sans-I/O node knows nothing
+        // of files and sockets.
+        if let Some(message) = CertificateMessage::decode(frame) {
+            return match (&link.direction, message) {
+                (Direction::Accepted(from), Ok(CertificateMessage::Request(request, csr))) => {
+                    if let Identity::Client(name) = from
+                        && let Err(rejection) = self.config.access.check_operator(name, generation)
+                    {
+                        Actor::quic(name, link.sender.remote_address())
+                            .authorization_failed("certificate.request", &rejection);
+                        let rejected = CertificateResponse::Rejected(rejection.to_string());
+                        let rejected = CertificateMessage::Response(request, rejected);
+                        let _ = self.send_frame(id, rejected.encode());
+                        return;
+                    }
+                    let certificates = &self.config.certificates;
+                    certificates.submit(request, csr, &link.sender);
+                }
+                (_, Ok(_)) => self.close_for_violation(id, "unexpected certificate response"),
+                (_, Err(error)) => self.close_for_violation(id, &error.to_string()),
+            };
+        }
+        match Hello::decode(frame) {
+            Some(Ok(hello)) => return self.on_hello(id, hello),
+            Some(Err(error)) => return self.close_for_violation(id, &error.to_string()),
+            None => {}
+        }
+        let decoded = match &link.direction {
+            Direction::Accepted(Identity::Client(_)) => Message::decode_request(frame),
+            Direction::Accepted(Identity::Node(_)) | Direction::Dialled(_) => {
+                Message::decode(frame)
+            }
+        };
+        let message = match decoded {
+            Ok(message) => message,
+            Err(error) => match (&link.direction, Message::failure(frame, &error)) {
+                // The message is from a newer version. Fail only this request, and keep the
+                // connection.
+                (Direction::Dialled(_), Some(failure)) => failure,
+                (Direction::Accepted(_), Some(failure)) => {
+                    let _ = self.send_frame(id, failure.encode());
+                    return;
+                }
+                _ => return self.close_for_violation(id, &error.to_string()),
+            },
+        };
+        if let Some(rejection) = self.removal.state().peer_rejection(&message) {
+            let _ = self.send_frame(id, rejection.encode());
+            return;
+        }
+        match (&link.direction, message) {
+            // Large and background requests have their own streams, and can overtake the hello.
+            (_, Message::Replica(request, ..)) if link.awaits_hello => {
+                let rejected = ReplicaReply::Rejected(Rejection::Overloaded);
+                let _ = self.send_frame(id, Message::Reply(request, rejected).encode());
+            }
+            (
+                Direction::Dialled(NodeId(node)) | Direction::Accepted(Identity::Node(node)),
+                Message::Response(_, Response::Revocations(revoked)),
+            ) => {
+                let node = NodeId(*node);
+                self.removal
+                    .on_announcement(node, &revoked, self.node.layouts());
+                self.execute_removal_actions();
+            }
+            (
+                Direction::Accepted(Identity::Node(_)),
+                Message::Request(_, _, Request::Revocations),
+            ) => self.send_revocations(&link.sender),
+            (
+                Direction::Accepted(Identity::Node(node)),
+                Message::Request(_, _, Request::Revoke(revoked)),
+            ) => {
+                let node = NodeId(*node);
+                self.on_departure_request(node, &revoked);
+            }
+            (
+                Direction::Dialled(node),
+                message @ Message::Response(request, _) | message @ Message::Reply(request, _),
+            ) => {
+                let node = *node;
+                self.liveness.on_response(id, request);
+                if let Some(message) = self.relayed.take_response(message) {
+                    self.handle_input_when_connected(Input::Message(node, message));
+                }
+            }
+            (
+                Direction::Accepted(Identity::Node(_)),
+                Message::Request(request, header, Request::Notify(notify)),
+            ) => {
+                let response_to = Responder::Client {
+                    connection: id,
+                    request,
+                    writes: notify.publishes(),
+                    audit: None,
+                    share: None,
+                    reserved: None,
+                };
+                self.on_notify_request(response_to, header, notify);
+            }
+            (
+                Direction::Accepted(Identity::Node(node)),
+                Message::Replica(request, mut header, body),
+            ) => {
+                let node = NodeId(*node);
+                if !self.admit_peer_process(id, node, &body) {
+                    return;
+                }
+                self.connections.respond_on(node, id);
+                self.metrics.record_replica_request(&body);
+                if !try_deduct_queue_time(&mut header, since.elapsed()) {
+                    self.metrics.delays.replica_requests_expired.inc();
+                    if let ReplicaRequest::Merge(merge) = body {
+                        self.handle_input(Input::MergeDropped(merge));
+                    }
+                    return;
+                }
+                let message = Message::Replica(request, header, body);
+                self.handle_input_when_connected(Input::Message(node, message));
+            }
+            (
+                Direction::Accepted(Identity::Node(node)),
+                Message::Request(request, mut header, body),
+            ) if header.forwarded => {
+                let node = NodeId(*node);
+                self.connections.respond_on(node, id);
+                if !try_deduct_queue_time(&mut header, since.elapsed()) {
+                    self.metrics.delays.replica_requests_expired.inc();
+                    return;
+                }
+                let message = Message::Request(request, header, body);
+                self.handle_input(Input::Message(node, message));
+            }
+            (
+                Direction::Accepted(Identity::Client(name)),
+                Message::Request(request, mut header, mut body),
+            ) if !header.forwarded => {
+                self.retain_readable_buckets(name, &mut body);
+                let access = &self.config.access;
+                let authorized = access.authorize_enrolled(name, generation, &mut header, &body);
+                let sampler = &self.config.sampler;
+                if sampler.is_running() && authorized.is_ok() {
+                    sampler.record(Some(name), header.end_user(name), &body);
+                }
+                let allowed = authorized
+                    .and_then(|()| self.check_own_address(&body))
+                    .and_then(|()| self.charge_request(id, link, &body, frame.len()))
+                    .and_then(|share| Ok((share, reserve_response(link, &body)?)));
+                let actor = Actor::quic(name, link.sender.remote_address());
+                let (share, reserved) = match allowed {
+                    Ok(allowed) => allowed,
+                    Err(rejection) => {
+                        actor.request_rejected(&body, &rejection);
+                        if rejection == Rejection::Overloaded {
+                            self.metrics.record_early_shed();
+                        }
+                        let rejected = Message::Response(request, Response::Rejected(rejection));
+                        let _ = self.send_frame(id, rejected.encode());
+                        return;
+                    }
+                };
+                let response_to = Responder::Client {
+                    connection: id,
+                    request,
+                    writes: body.is_write(),
+                    audit: self.begin_audit(actor, &header, &body),
+                    share: Some(share),
+                    reserved,
+                };
+                let origin = RequestSource {
+                    flow: Flow::for_client(name, false),
+                    frontend_time: Duration::ZERO,
+                };
+                self.submit_request(response_to, origin, header, body, since);
+            }
+            (Direction::Accepted(Identity::Node(node)), message @ Message::Abandon(_)) => {
+                let node = NodeId(*node);
+                self.handle_input(Input::Message(node, message));
+            }
+            (Direction::Accepted(Identity::Client(_)), Message::Abandon(requests)) => {
+                let requests: BTreeSet<_> = requests.into_iter().collect();
+                let callers = self
+                    .pending
+                    .remove_client(id, |request| requests.contains(&request));
+                self.handle_input(Input::ClientsGone(callers));
+            }
+            (Direction::Accepted(Identity::Client(_)), Message::Request(..)) => {
+                self.close_for_violation(id, "unexpected peer request on a client connection");
+            }
+            (Direction::Accepted(_), _) => {
+                self.close_for_violation(id, "unexpected message: expected a request")
+            }
+            (Direction::Dialled(_), _) => {
+                self.close_for_violation(id, "unexpected message: expected a response")
+            }
+        }
+    }
+}
