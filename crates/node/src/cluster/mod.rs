@@ -6,9 +6,6 @@
 //! `context`, `membership` and `schema` exchange the metadata with other nodes.
 
 pub(crate) mod buckets;
-pub(crate) mod clock_correction;
-pub(crate) mod clock_sample;
-pub(crate) mod clock_voters;
 pub(crate) mod clocks;
 pub(crate) mod duels;
 pub(crate) mod fallbacks;

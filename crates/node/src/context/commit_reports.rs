@@ -70,7 +70,7 @@ impl NodeContext {
         let last = &self.commit_reports;
         let current = CommitReporter {
             clock_ms: self.clocks.local_time_ms(Time(0)),
-            is_outvoted: self.clocks.outvoted_by().is_some(),
+            is_outvoted: self.clock_skew.outvoted_by().is_some(),
             is_full: self.host_stats.low_disk_space().is_some(),
             is_slow: self.is_slow(self.config.me),
             suspects: self.health_report().suspects,
@@ -94,7 +94,7 @@ impl NodeContext {
         let report = CommitReport {
             layouts: self.layouts.digest(),
             clock_ms: self.clocks.local_time_ms(self.now),
-            is_outvoted: self.clocks.outvoted_by().is_some(),
+            is_outvoted: self.clock_skew.outvoted_by().is_some(),
             secret: self.config.secret.id(),
             full: self
                 .host_stats

@@ -10,7 +10,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::clocks::ClockState;
+use crate::cluster::clocks::skew::ClockState;
 use crate::cluster::quorum::{QuorumSpec, QuorumState, ReplicaNode};
 use crate::context::parked::ParkedWork;
 use crate::context::{NodeContext, Waiter};
@@ -53,7 +53,7 @@ impl NodeContext {
         self.replica
             .vnodes
             .check(Permission::ProposeInVnode, vnode)?;
-        if self.clock_state() == ClockState::Unknown {
+        if self.clock_skew.state() == ClockState::Unknown {
             return Err(Rejection::Recovering(
                 "clock not yet initialized".to_owned(),
             ));
@@ -70,7 +70,7 @@ impl NodeContext {
 
     /// Fails if this node's clock is suspect and another primary can take over (rule L13).
     pub(crate) fn check_owner_clock(&self, vnode: VnodeId) -> Result<(), Rejection> {
-        if self.is_clock_suspect()
+        if self.clock_correction.is_suspect(&self.clocks)
             && self
                 .owner_candidates(vnode)
                 .iter()

@@ -142,7 +142,8 @@ impl NodeContext {
             });
         }
         self.monitoring = HeartbeatTopology::new(&self.layouts, me);
-        self.update_clock_voters();
+        self.clocks.set_layouts(&self.layouts, me);
+        self.compare_clocks();
         let verifiers = self.verifiers();
         self.replica.disk.rollback_mut().set_verifiers(verifiers);
         self.update_member_state();

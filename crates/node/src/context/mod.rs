@@ -51,9 +51,9 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::api::{Caller, Event, Output};
 use crate::cluster::buckets::BucketCatalog;
-use crate::cluster::clock_correction::ClockCorrection;
-use crate::cluster::clock_voters::ClockVoters;
-use crate::cluster::clocks::ClockSkewMonitor;
+use crate::cluster::clocks::correction::ClockCorrection;
+use crate::cluster::clocks::skew::ClockSkew;
+use crate::cluster::clocks::table::ClockTable;
 use crate::cluster::duels::DuelTracker;
 use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::LayoutView;
@@ -120,13 +120,9 @@ pub(crate) struct NodeContext {
     /// The ticket for the actor ids of the previous run, until its grantor has replied.
     ticket: Option<Ticket>,
     pub(crate) host_stats: HostStats,
-    pub(crate) clock_voters: ClockVoters,
-    /// Tracks the skew between this node's wall clock and those of its peers.
-    pub(crate) clocks: ClockSkewMonitor,
-    clock_correction: ClockCorrection,
-    /// How far the nearest clock of another machine is ahead of the time that this node uses.
-    /// `None` if no other clock is known, although the cluster has several machines.
-    nearest_clock_offset_ms: Option<i64>,
+    pub(crate) clocks: ClockTable,
+    pub(crate) clock_skew: ClockSkew,
+    pub(crate) clock_correction: ClockCorrection,
     has_logged_clock_correction: bool,
     /// The persisted majority of nodes whose wall clocks disagree with this node's.
     stored_outvoted_by: BTreeSet<NodeId>,
@@ -266,6 +262,7 @@ impl NodeContext {
             monitoring: HeartbeatTopology::default(),
             commit_reports: CommitReporter::default(),
             health: HealthMonitor::default(),
+            clocks: ClockTable::new(config.limits.clock_off_max),
             scheduler: Scheduler::new(config.limits.deferral_max),
             config,
             layouts,
@@ -285,10 +282,8 @@ impl NodeContext {
             revert: RevertState::default(),
             ticket: None,
             host_stats: HostStats::default(),
-            clock_voters: ClockVoters::default(),
-            clocks: ClockSkewMonitor::default(),
+            clock_skew: ClockSkew::default(),
             clock_correction: ClockCorrection::default(),
-            nearest_clock_offset_ms: None,
             has_logged_clock_correction: false,
             stored_outvoted_by: BTreeSet::new(),
             regions: RegionTracker::default(),

@@ -39,7 +39,7 @@ impl Coordinator {
             Request::Get(_) | Request::Write(_) | Request::List(_)
         );
         let needs_dots = matches!(request, Request::Write(_));
-        if (uses_time && cx.awaits_clock_samples()) || (needs_dots && cx.awaits_grant()) {
+        if (uses_time && cx.clock_correction.is_pending()) || (needs_dots && cx.awaits_grant()) {
             let id = self.wait_in_stage(cx, request_cx, header, request, Stage::Clock);
             self.clock_waiters.push_back(id);
             return Ok(());

@@ -16,8 +16,8 @@ pub(crate) enum Stage {
     /// The request is checked against all limits (`validation`).
     Validation,
     /// The request waits for the samples that decide whether the wall clock is right
-    /// (`cluster::clock_correction`). Just after a restart, a write also waits for the reply that
-    /// lets the node resume its actor ids (`context::succession`).
+    /// (`cluster::clocks`). Just after a restart, a write also waits for the reply that lets the
+    /// node resume its actor ids (`context::succession`).
     Clock,
     /// The request is forwarded (`forward`), and returns here if the other nodes reject it.
     Forwarding,
@@ -73,7 +73,7 @@ impl Coordinator {
 
     /// Removes and returns the oldest request in [`Stage::Clock`], unless it must keep waiting.
     pub(crate) fn pop_clock_waiter(&mut self, cx: &NodeContext) -> Option<RequestId> {
-        if self.clock_waiters.is_empty() || cx.awaits_clock_samples() || cx.awaits_grant() {
+        if self.clock_waiters.is_empty() || cx.clock_correction.is_pending() || cx.awaits_grant() {
             return None;
         }
         self.clock_waiters.pop_front()

@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 
 use crate::api::Event;
-use crate::cluster::clocks::ClockState;
+use crate::cluster::clocks::skew::ClockState;
 use crate::context::ReplyTo;
 use crate::coordinator::{Coordinator, Timer};
 use crate::feature_levels::newest;
@@ -153,7 +153,7 @@ impl Node {
             unreachable: peers.map(|(node, _)| self.cx.name_of(*node)).collect(),
             clock_s: self.cx.host_stats.clock_ms / 1_000,
             // Report no fault if the node merely has not received any peer's clock yet.
-            clock_fault: match self.cx.clock_state() {
+            clock_fault: match self.cx.clock_skew.state() {
                 ClockState::Skewed(_) | ClockState::OutvotedBeforeRestart => self.cx.clock_fault(),
                 _ => None,
             },

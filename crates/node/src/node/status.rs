@@ -16,7 +16,7 @@ use quorate_ring::{MachineReachability, NodeId, NodeSpec};
 use quorate_storage::Storage;
 
 use crate::api::{BucketRoute, Input, RecordCacheStats, RequestLogConfig, StartCommand};
-use crate::cluster::clocks::ClockState;
+use crate::cluster::clocks::skew::ClockState;
 use crate::cluster::layouts::check_successor;
 use crate::node::Node;
 use crate::permissions::Permission;
@@ -98,8 +98,9 @@ impl Node {
         // Peers send a clock sample as soon as they connect. A node that is in no layout receives
         // none, and needs none to forward requests.
         let voters = self.cx.up_clock_voters();
-        let awaits_sample = !voters.is_empty() && !self.cx.clocks.has_sample_from(&voters);
-        let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
+        let has_report = voters.iter().any(|peer| self.cx.clocks.has_report(*peer));
+        let awaits_sample = !voters.is_empty() && !has_report;
+        let is_unchecked = self.cx.clock_skew.state() == ClockState::Unchecked;
         if region.is_some() && is_unchecked && awaits_sample {
             return Err("waiting for the initial clock skew check".to_owned());
         }
@@ -182,7 +183,7 @@ impl Node {
     #[must_use]
     pub fn agreed_time_ms(&self) -> Option<u64> {
         let now_ms = self.cx.replica.wall_clock().now_ms;
-        (now_ms > 0 && self.cx.has_agreeing_clock()).then_some(now_ms)
+        (now_ms > 0 && self.cx.clock_correction.has_agreeing_clock()).then_some(now_ms)
     }
 
     /// The nodes that this node avoids as coordinators, possibly including itself.

@@ -2,7 +2,7 @@
 
 use quorate_ring::NodeId;
 
-use crate::cluster::clocks::ClockState;
+use crate::cluster::clocks::skew::ClockState;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
@@ -23,7 +23,7 @@ pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
     cx.may(permission_to_coordinate(target.id))
         && cx.replica.vnodes.is_complete(target.vnode)
         && (!target.policy.values.owner_needs_accurate_clock()
-            || cx.clock_state() == ClockState::Synchronized)
+            || cx.clock_skew.state() == ClockState::Synchronized)
 }
 
 /// The criteria for choosing a write owner, which differ between owner-serialized and consensus

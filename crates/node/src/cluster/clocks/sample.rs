@@ -8,12 +8,12 @@ use crate::time::Time;
 
 /// A wall clock has stepped once it has moved this far relative to the monotonic clock. NTP slews
 /// both clocks equally, so only steps and suspensions move it that far.
-pub(crate) const STEP_MS: u64 = 1_000;
+pub(super) const STEP_MS: u64 = 1_000;
 
 /// One reading of a peer's clock. It advances with the local monotonic clock, so it reveals a later
 /// step of the local wall clock without another message.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClockSample {
+pub(super) struct ClockSample {
     /// The lower bound of the peer's clock at `Time(0)`, in milliseconds since the Unix epoch.
     earliest_ms: i64,
     /// The upper bound, which exceeds the lower one by at most the round-trip time.
@@ -22,7 +22,7 @@ pub(crate) struct ClockSample {
 
 impl ClockSample {
     /// Creates the sample from a reply with the peer's time, in milliseconds since the Unix epoch.
-    pub(crate) fn new(clock_ms: u64, requested_at: Time, received_at: Time) -> Self {
+    pub(super) fn new(clock_ms: u64, requested_at: Time, received_at: Time) -> Self {
         ClockSample {
             earliest_ms: clock_at_time_zero(received_at, clock_ms),
             latest_ms: clock_at_time_zero(requested_at, clock_ms),
@@ -31,13 +31,13 @@ impl ClockSample {
 
     /// Returns how far the peer's clock is provably ahead of a clock that read `local_ms` at
     /// `Time(0)`, in milliseconds. The result is negative if the peer's clock is behind.
-    pub(crate) fn offset_ms(self, local_ms: i64) -> i64 {
+    pub(super) fn offset_ms(self, local_ms: i64) -> i64 {
         local_ms.clamp(self.earliest_ms, self.latest_ms) - local_ms
     }
 
     /// Narrows a newer sample to the part that is nearest to this one, so that a delayed reply does
     /// not shift the estimate. Returns `None` if a step lies between the two samples.
-    pub(crate) fn refine(self, newer: ClockSample) -> Option<ClockSample> {
+    pub(super) fn refine(self, newer: ClockSample) -> Option<ClockSample> {
         let gap_ms = i64::max(
             newer.earliest_ms - self.latest_ms,
             self.earliest_ms - newer.latest_ms,
