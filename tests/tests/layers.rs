@@ -22,11 +22,12 @@ fn node_imports_follow_the_layers() {
 }
 
 /// The parts are below `Replica`, so they can neither name it nor call it. The algorithms above it
-/// add methods to it, and the test does not see their calls of each other.
+/// add methods to it, and the test does not see their calls of each other. `TxnToken` is defined
+/// in `txn` only so that its constructor is private there.
 #[test]
 fn replica_imports_follow_the_layers() {
     let layers = &[
-        "head session units",
+        "TxnToken head session units",
         "rows",
         "disk",
         "acceptors damage hint_store records vnodes",
@@ -38,22 +39,6 @@ fn replica_imports_follow_the_layers() {
         "consensus fuzzing hints loader recovery",
     ];
     assert_layers("node", &["replica"], layers);
-}
-
-#[test]
-fn only_a_record_transaction_stores_records() {
-    let mut callers = Vec::new();
-    for (file, path) in modules(&sources_of("node"), &[]) {
-        let source = fs::read_to_string(file).expect("the file is readable");
-        let code = code_in(&source);
-        let imports_put = imports(&source, &path)
-            .iter()
-            .any(|import| *import == ["replica", "rows", "records", "put"]);
-        if imports_put || code.contains("records::put(") || code.contains("record_rows::put(") {
-            callers.push(path.join("::"));
-        }
-    }
-    assert_eq!(callers, ["replica::txn"], "use `RecordTxn` instead");
 }
 
 /// Each access to a row needs its `Family`, and the module `keys` builds the keys of all rows.

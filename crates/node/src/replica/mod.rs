@@ -49,7 +49,7 @@ use crate::replica::damage::Damage;
 use crate::replica::disk::Disk;
 use crate::replica::hint_store::HintStore;
 use crate::replica::records::Records;
-use crate::replica::txn::TxnContext;
+use crate::replica::txn::{TxnContext, TxnToken};
 use crate::replica::vnodes::Vnodes;
 use crate::replica::vnodes::dots::VnodeDots;
 

@@ -5,7 +5,7 @@
 //! treat a storage key as an opaque position at which a scan can resume.
 //!
 //! *Invariant:* only [`records::put`] stores a record. It also updates the record's leaf, and its
-//! rows in the tombstone index and the expiry index. Only `txn::RecordTxn` calls it.
+//! rows in the tombstone index and the expiry index. Only `txn::RecordTxn` can call it.
 
 pub(super) mod bulk_delete;
 pub(super) mod corrupt_marks;

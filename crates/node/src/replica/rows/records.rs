@@ -12,6 +12,7 @@ use quorate_storage::{
 };
 
 use crate::config::SNAPSHOT_ITEMS_MIN;
+use crate::replica::TxnToken;
 use crate::replica::head::Head;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::snapshots;
@@ -293,6 +294,7 @@ pub(crate) struct PutResult<'a> {
 /// A new kind of row must also be deleted with its bucket (`deletion::bucket_purge`), and with its
 /// vnode (`vnode_rows`).
 pub(crate) fn put<'a>(
+    _token: TxnToken,
     storage: &dyn Storage,
     key_ref: KeyRef<'a>,
     update: RecordUpdate<'_>,

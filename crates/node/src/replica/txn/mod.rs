@@ -52,6 +52,9 @@ pub(super) struct TxnContext<'a, W> {
     pub(super) now_ms: u64,
 }
 
+/// The permission to call [`record_rows::put`]. Only this module can create it.
+pub(crate) struct TxnToken(());
+
 /// Records that are committed in one atomic batch.
 #[derive(Default)]
 #[must_use]
@@ -169,6 +172,7 @@ impl RecordTxn {
         let before = update.before;
         let thresholds = cx.records.thresholds();
         let stored = record_rows::put(
+            TxnToken(()),
             cx.disk.storage(),
             key_ref,
             update,
