@@ -137,7 +137,7 @@ fn protocol_imports_follow_the_layers() {
          latency lock regions repair top trace value",
         "bucket_group key_change ownership",
         "consensus",
-        "coverage explanation openapi options quorum_timeout",
+        "coverage explanation openapi options quorum_timeout status",
         "bucket write",
         "error_details listing maintenance retry",
         "request response",

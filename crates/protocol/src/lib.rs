@@ -55,6 +55,7 @@ mod request;
 mod response;
 mod retry;
 mod revocations;
+mod status;
 mod text;
 mod timestamp;
 mod top;
@@ -96,12 +97,7 @@ pub use error_details::{
 pub use expiry::{
     CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, format_ttl, last_expiry,
 };
-pub use explanation::{
-    BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
-    ExpiredDataUsage, Explanation, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
-    NodeStatus, NonExpiringKeyStats, NonMember, PendingHints, ReplicaTrace, SlowRequestReport,
-    StepKind, TraceStep, TrafficStats, reserve_floor,
-};
+pub use explanation::{Explanation, ReplicaTrace, StepKind, TraceStep};
 pub use fair_queue::FairQueue;
 pub use flow::Flow;
 pub use health::{HealthReport, LatencyComparison, Slowness, Suspicion, Symptom};
@@ -165,6 +161,11 @@ pub use response::{
     SessionResponse,
 };
 pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
+pub use status::{
+    BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
+    ExpiredDataUsage, LargeCounterKeys, LargestGroupStats, LargestPartitionStats, NodeStatus,
+    NonExpiringKeyStats, NonMember, PendingHints, SlowRequestReport, TrafficStats, reserve_floor,
+};
 pub use text::{TextReader, decode_text, read_text};
 pub use timestamp::{format_timestamp, format_timestamp_s, parse_timestamp};
 pub use top::{

@@ -15,7 +15,6 @@ use crate::bounded::{self, REQUEST_VALUES_MAX};
 use crate::bucket::BucketEntry;
 use crate::codec;
 use crate::consensus::{ConsensusRequest, Vote};
-use crate::explanation::NodeStatus;
 use crate::ids::{BucketId, RequestId, VnodeId};
 use crate::key_change::{KeyChange, MissingDependencies};
 use crate::layouts::{LayoutReply, LayoutRequest};
@@ -26,6 +25,7 @@ use crate::principal::Principal;
 use crate::quorum_timeout::QuorumTimeout;
 use crate::request::Request;
 use crate::response::{Rejection, Response};
+use crate::status::NodeStatus;
 use crate::trace::Trace;
 use crate::value::Value;
 

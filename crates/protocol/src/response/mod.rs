@@ -13,7 +13,7 @@ use crate::bucket::{BucketDescription, BucketEntry};
 use crate::codec;
 use crate::erasure::ErasureProgress;
 use crate::error_details::{BlockedChange, BucketMismatch, ChangeBlocker, MissingResource};
-use crate::explanation::{ClusterStatus, Explanation};
+use crate::explanation::Explanation;
 use crate::layouts::{BootstrapThrottle, NodeLayoutStatus};
 use crate::listing::{KeyContent, Listing};
 use crate::lock::LockOutcome;
@@ -22,6 +22,7 @@ use crate::quorum_timeout::{DISK_FULL_HINT, QuorumFailureCause, QuorumTimeout, o
 use crate::regions::{RegionReplicas, RegionsDisplay};
 use crate::repair::RepairSummary;
 use crate::revocations::Revocations;
+use crate::status::ClusterStatus;
 use crate::top::TopSample;
 
 pub use envelope::RejectionEnvelope;
