@@ -22,6 +22,7 @@ mod progress;
 mod request;
 mod runtime;
 mod suggestions;
+mod timestamp;
 mod tree;
 
 use std::process::ExitCode;

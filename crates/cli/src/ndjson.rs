@@ -26,7 +26,7 @@ use quorate_backup::{StoredCrdt, StoredValue};
 use quorate_crdt::{Kind, Value as TypedValue};
 use quorate_protocol::{
     BucketDescription, KEY_BYTES_MAX, PropertyChanges, SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX,
-    Value, format_timestamp, parse_timestamp,
+    Value, format_timestamp,
 };
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap, Serializer};
@@ -34,6 +34,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value as Json;
 
 use crate::output::{escape, value_base64};
+use crate::timestamp::parse_timestamp;
 
 /// The maximum line length. It fits a key with maximum-size siblings, fully escaped or
 /// base64-encoded, plus their metadata.

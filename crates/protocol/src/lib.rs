@@ -167,7 +167,7 @@ pub use status::{
     NonExpiringKeyStats, NonMember, PendingHints, SlowRequestReport, TrafficStats, reserve_floor,
 };
 pub use text::{TextReader, decode_text, read_text};
-pub use timestamp::{format_timestamp, format_timestamp_s, parse_timestamp};
+pub use timestamp::{format_timestamp, format_timestamp_s};
 pub use top::{
     RequestCounts, TOP_DURATION_MAX, TOP_ENTRIES_MAX, TopBucket, TopCredential, TopKey, TopRequest,
     TopSample,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use quorate_backup::{KeySelection, Progress, RestoreOptions, RestoreSummary, bucket_flags};
-use quorate_protocol::{format_timestamp, parse_timestamp, shell_word};
+use quorate_protocol::{format_timestamp, shell_word};
 use serde_json::json;
 
 use super::choice::HistoryArgs;
@@ -16,6 +16,7 @@ use super::{
 use crate::failure::Failure;
 use crate::output::{self, Format, remark};
 use crate::runtime;
+use crate::timestamp::parse_timestamp;
 
 /// Restore a backup into this cluster
 ///

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use quorate_backup::{HistoryId, Manifest, Progress};
-use quorate_protocol::{format_timestamp, parse_timestamp};
+use quorate_protocol::format_timestamp;
 use serde_json::json;
 
 use super::choice::{HistoryArgs, history_label};
@@ -12,6 +12,7 @@ use super::{KeyArgs, damage_as_json, load_catalog, print_damage, run_with_progre
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::runtime;
+use crate::timestamp::parse_timestamp;
 
 /// Verify backup integrity by reading all data
 ///
