@@ -132,7 +132,7 @@ fn only_kinds_and_feature_levels_refer_to_value_kinds() {
 fn protocol_imports_follow_the_layers() {
     let layers = &[
         "backoff capacity codec duration erasure fair_queue flow node_set lifecycle principal \
-         keyspaces quoting revocations text timestamp",
+         keyspaces log_limiter quoting revocations text timestamp",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
          latency lock regions repair top trace value",
         "bucket_group key_change ownership",

@@ -9,18 +9,15 @@
 //! [`key_hash`].
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::Rejection;
 use quorate_storage::StorageError;
 
-use crate::time::Time;
-
 /// Each warning is logged at most this often per rate limit window. Otherwise a damaged file could
 /// cause a warning for each of millions of keys.
-const WARNINGS_PER_WINDOW: u32 = 10;
-const WINDOW: Duration = Duration::from_secs(60);
+pub(crate) const WARNINGS_PER_WINDOW: u32 = 10;
+pub(crate) const WARNING_WINDOW: Duration = Duration::from_secs(60);
 
 /// Logs at `debug`: `log_debug!(cx, "message", field = value)`. Evaluates the values only if the
 /// level is enabled, so they must have no side effects.
@@ -33,7 +30,10 @@ macro_rules! log_debug {
 /// Like [`log_debug`], but logs a warning. Lines over the rate limit are demoted to `debug`.
 macro_rules! log_warn {
     ($cx:expr, $message:literal $(, $field:ident = $value:expr)* $(,)?) => {
-        if let Some(suppressed) = $cx.warning_limiter.try_admit_warning($cx.now, $message) {
+        if let Some(suppressed) = $cx
+            .warning_limiter
+            .admit($message, std::time::Duration::from_micros($cx.now.0))
+        {
             tracing::warn!(
                 node = $cx.name_of($cx.config.me),
                 $($field = $value,)*
@@ -174,36 +174,5 @@ impl From<&StorageError> for Cause {
             }
             StorageError::Io { .. } | StorageError::DiskFailed { .. } => error.to_string(),
         })
-    }
-}
-
-/// A fixed-window rate limit per warning message, based on the node's monotonic [`Time`].
-#[derive(Debug, Default)]
-pub(crate) struct WarningLimiter {
-    windows: BTreeMap<&'static str, Window>,
-}
-
-#[derive(Debug, Default)]
-struct Window {
-    ends_at: Time,
-    admitted: u32,
-    suppressed: u64,
-}
-
-impl WarningLimiter {
-    /// Returns `None` if this warning is over its limit. Otherwise returns how many were suppressed
-    /// since the last admitted one.
-    pub(crate) fn try_admit_warning(&mut self, now: Time, message: &'static str) -> Option<u64> {
-        let window = self.windows.entry(message).or_default();
-        if now >= window.ends_at {
-            window.ends_at = now.after(WINDOW);
-            window.admitted = 0;
-        }
-        if window.admitted == WARNINGS_PER_WINDOW {
-            window.suppressed += 1;
-            return None;
-        }
-        window.admitted += 1;
-        Some(std::mem::take(&mut window.suppressed))
     }
 }

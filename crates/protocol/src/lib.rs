@@ -35,6 +35,7 @@ mod layouts;
 mod lifecycle;
 mod listing;
 mod lock;
+mod log_limiter;
 mod maintenance;
 mod message;
 mod node_set;
@@ -122,6 +123,7 @@ pub use lock::{
     LOCK_LEASE_MS, LOCK_LEASE_MS_DEFAULT, LOCK_NAME_BYTES_MAX, LOCK_WAITERS_MAX, LockClient,
     LockContention, LockOperation, LockOutcome, LockRecord,
 };
+pub use log_limiter::LogLimiter;
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, HandshakeRequest, HandshakeResponse,
     KeyDigest, KeyRecord, KeyTombstones, MAINTENANCE_KEYS_MAX, MaintenanceReply,

@@ -15,7 +15,7 @@ use crate::endpoint::Shared;
 use crate::frame;
 use crate::handshakes::{Admission, HandshakeLimiter, KnownPeers};
 use crate::identity::PeerName;
-use crate::log_throttle::{LogCategory, LogThrottle};
+use crate::peer_log::{LogCategory, PeerLog};
 use crate::revocation::RevocationChecker;
 use crate::tuning::TransportSettings;
 
@@ -59,7 +59,7 @@ pub(crate) fn channel() -> (mpsc::Sender<Connection>, mpsc::Receiver<Connection>
 pub(crate) async fn run(
     endpoint: quinn::Endpoint,
     ready: mpsc::Sender<Connection>,
-    log_throttle: Arc<LogThrottle>,
+    peer_log: Arc<PeerLog>,
     nodes: Arc<KnownPeers>,
     revocation: RevocationChecker,
     tuning: TransportSettings,
@@ -85,7 +85,7 @@ pub(crate) async fn run(
             Admission::Admitted(slot) => slot,
             Admission::Replaced(other, slot) => {
                 let reason = "stalled handshake evicted by a new connection";
-                log_failure(&log_throttle, other, reason);
+                log_failure(&peer_log, other, reason);
                 slot
             }
             Admission::Full => {
@@ -96,13 +96,13 @@ pub(crate) async fn run(
         let revocation = revocation.clone();
         let id = slot.id();
         let ready = ready.clone();
-        let log_throttle = log_throttle.clone();
+        let peer_log = peer_log.clone();
         let tuning = tuning.clone();
         let task = handshakes.spawn(async move {
             match handshake(incoming, &revocation, &tuning).await {
                 Ok(established) => {
                     slot.mark_authenticated();
-                    let connection = Connection::start(established, log_throttle, &tuning);
+                    let connection = Connection::start(established, peer_log, &tuning);
                     tracing::debug!(%address, peer = %connection.peer(), "peer connected");
                     revocation.close_when_revoked(connection.sender());
                     // If the acceptor was dropped meanwhile, the send fails, which drops and closes
@@ -113,12 +113,12 @@ pub(crate) async fn run(
                     tracing::debug!(%address, "peer cancelled connection attempt")
                 }
                 Err(HandshakeError::Unauthenticated(reason)) => {
-                    match log_throttle.on_authentication_failure.get() {
+                    match peer_log.on_authentication_failure.get() {
                         Some(report) => report(address, &reason),
-                        None => log_failure(&log_throttle, address, &reason),
+                        None => log_failure(&peer_log, address, &reason),
                     }
                 }
-                Err(HandshakeError::Other(reason)) => log_failure(&log_throttle, address, &reason),
+                Err(HandshakeError::Other(reason)) => log_failure(&peer_log, address, &reason),
             }
             drop(slot);
         });
@@ -256,11 +256,9 @@ async fn exchange_preambles(
     Ok((send, recv, peer, peer_max_frame))
 }
 
-fn log_failure(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
+fn log_failure(peer_log: &PeerLog, address: SocketAddr, reason: &str) {
     const REASON_CHARS_MAX: usize = 512;
-    if let Some(suppressed) =
-        log_throttle.check_rate_limit(address.ip(), LogCategory::Handshake, Instant::now())
-    {
+    if let Some(suppressed) = peer_log.admit(address, LogCategory::Handshake) {
         // An unauthenticated peer can choose the reason with which it closes the connection.
         let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
         tracing::warn!(%address, reason, suppressed, "incoming connection failed");

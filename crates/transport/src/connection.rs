@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{ConnectionError, RecvStream, SendDatagramError, SendStream, VarInt};
@@ -16,8 +16,8 @@ use crate::budget::{Budget, Reservation};
 use crate::frame::{Decoder, FramingError, INLINE_MAX};
 use crate::identity::{Identity, PeerName};
 use crate::inbox::{self, FrameBatch};
-use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::outbox::{self, Outbox, SendError};
+use crate::peer_log::{LogCategory, PeerLog};
 use crate::tuning::{TransportSettings, window_varint};
 
 /// The application error codes that this side sends when it closes a connection.
@@ -90,7 +90,7 @@ pub(crate) struct SharedConnection {
     window: AtomicUsize,
     /// Set before this side closes the connection, because QUIC does not store the reason.
     local_reason: OnceLock<CloseReason>,
-    log_throttle: Arc<LogThrottle>,
+    peer_log: Arc<PeerLog>,
 }
 
 impl SharedConnection {
@@ -134,11 +134,7 @@ impl SharedConnection {
         if self.quic.close_reason().is_some() {
             return;
         }
-        if let Some(suppressed) = self.log_throttle.check_rate_limit(
-            self.remote.ip(),
-            LogCategory::Violation,
-            Instant::now(),
-        ) {
+        if let Some(suppressed) = self.peer_log.admit(self.remote, LogCategory::Violation) {
             tracing::warn!(
                 address = %self.remote,
                 peer = %self.peer.identity,
@@ -190,7 +186,7 @@ impl Connection {
     /// Starts a connection's reader and writer tasks, which end with the connection.
     pub(crate) fn start(
         established: HandshakeOutput,
-        log_throttle: Arc<LogThrottle>,
+        peer_log: Arc<PeerLog>,
         tuning: &TransportSettings,
     ) -> Self {
         let HandshakeOutput {
@@ -211,7 +207,7 @@ impl Connection {
             max_large_frames: tuning.max_large_frames,
             window: AtomicUsize::new(0),
             local_reason: OnceLock::new(),
-            log_throttle,
+            peer_log,
         });
         if tuning.client_window.is_some() && matches!(link.peer.identity, Identity::Node(_)) {
             link.admit(tuning.connection_window);

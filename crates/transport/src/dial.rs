@@ -11,7 +11,7 @@ use quorate_protocol::RevocationNotice;
 use crate::connection::{Connection, HandshakeOutput, code};
 use crate::frame;
 use crate::identity::{Identity, PeerName};
-use crate::log_throttle::LogThrottle;
+use crate::peer_log::PeerLog;
 use crate::revocation::{self, RevocationChecker};
 use crate::tls::{self, Credentials, ExpectedPeer};
 use crate::tuning::{Side, TransportSettings};
@@ -122,7 +122,7 @@ pub(crate) async fn dial(
     endpoint: &quinn::Endpoint,
     credentials: &Credentials,
     tuning: &TransportSettings,
-    log_throttle: Arc<LogThrottle>,
+    peer_log: Arc<PeerLog>,
     address: SocketAddr,
     expected: ExpectedPeer,
     revocation: &RevocationChecker,
@@ -167,7 +167,7 @@ pub(crate) async fn dial(
         })
     };
     match tokio::time::timeout(tuning.handshake_timeout, handshake).await {
-        Ok(Ok(established)) => Ok(Connection::start(established, log_throttle, tuning)),
+        Ok(Ok(established)) => Ok(Connection::start(established, peer_log, tuning)),
         Ok(Err(HandshakeError::Other(reason))) => Err(DialError::Handshake { address, reason }),
         Ok(Err(HandshakeError::Connection(ConnectionError::ApplicationClosed(close))))
             if close.error_code.into_inner() == u64::from(code::REVOKED) =>

@@ -15,7 +15,7 @@ use crate::connection::{Connection, canonical_address, code};
 use crate::dial::{self, DialError};
 use crate::handshakes::KnownPeers;
 use crate::identity::{Identity, PeerName};
-use crate::log_throttle::LogThrottle;
+use crate::peer_log::PeerLog;
 use crate::reload::TrustedRoots;
 use crate::revocation::{self, RevocationChecker};
 use crate::socket;
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
     credentials: RwLock<Credentials>,
     pub(crate) roots: TrustedRoots,
     tuning: Mutex<TransportSettings>,
-    log_throttle: Arc<LogThrottle>,
+    peer_log: Arc<PeerLog>,
     /// The node addresses that this endpoint has dialled.
     nodes: Arc<KnownPeers>,
     revocation: RevocationChecker,
@@ -112,14 +112,14 @@ impl Endpoint {
         }
         let quic = open_quic_endpoint(address, Some(server_config(credentials, &tuning)), &tuning)?;
 
-        let log_throttle = Arc::new(LogThrottle::default());
+        let peer_log = Arc::new(PeerLog::default());
         let nodes = Arc::new(KnownPeers::default());
         let revocation = RevocationChecker::new();
         let (ready_tx, ready) = accept::channel();
         let task = tokio::spawn(accept::run(
             quic.clone(),
             ready_tx,
-            log_throttle.clone(),
+            peer_log.clone(),
             nodes.clone(),
             revocation.clone(),
             tuning.clone(),
@@ -131,7 +131,7 @@ impl Endpoint {
             credentials: RwLock::new(credentials.clone()),
             roots: TrustedRoots::new(credentials),
             tuning: Mutex::new(tuning),
-            log_throttle,
+            peer_log,
             nodes,
             revocation,
             accepting,
@@ -164,7 +164,7 @@ impl Endpoint {
             credentials: RwLock::new(credentials.clone()),
             roots: TrustedRoots::new(credentials),
             tuning: Mutex::new(tuning),
-            log_throttle: Arc::default(),
+            peer_log: Arc::default(),
             nodes: Arc::default(),
             revocation: RevocationChecker::new(),
             accepting: None,
@@ -193,11 +193,7 @@ impl Endpoint {
     /// of a certificate or a TLS alert, instead of logging them. Other failures, such as timeouts,
     /// are still logged. There is no rate limit. Only the first call has an effect.
     pub fn on_authentication_failure(&self, report: fn(SocketAddr, &str)) {
-        let _ = self
-            .shared
-            .log_throttle
-            .on_authentication_failure
-            .set(report);
+        let _ = self.shared.peer_log.on_authentication_failure.set(report);
     }
 
     /// The identity of this endpoint.
@@ -299,7 +295,7 @@ impl Endpoint {
     ) -> Result<Connection, DialError> {
         let Shared {
             quic,
-            log_throttle,
+            peer_log,
             nodes,
             ..
         } = &*self.shared;
@@ -309,7 +305,7 @@ impl Endpoint {
             quic,
             &self.credentials(),
             &tuning,
-            log_throttle.clone(),
+            peer_log.clone(),
             address,
             expected,
             &self.shared.revocation,

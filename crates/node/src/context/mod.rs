@@ -42,8 +42,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_protocol::{
-    BucketsRequest, Header, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
-    SupersededGenerations,
+    BucketsRequest, Header, LogLimiter, Message, Rejection, ReplicaReply, ReplicaRequest,
+    RequestId, Response, SupersededGenerations,
 };
 use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::DurableWatermark;
@@ -74,7 +74,7 @@ use crate::context::runs::PeerRuns;
 use crate::context::scheduler::Scheduler;
 use crate::context::timeouts::AdaptiveTimeouts;
 use crate::host_stats::{HostStats, LowDiskSpace};
-use crate::logging::WarningLimiter;
+use crate::logging::{WARNING_WINDOW, WARNINGS_PER_WINDOW};
 use crate::replica::rows::seal::Ticket;
 use crate::replica::{Replica, VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
@@ -137,7 +137,7 @@ pub(crate) struct NodeContext {
     /// Maintenance requests that are waiting for a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub(crate) rng: ChaCha12Rng,
-    pub(crate) warning_limiter: WarningLimiter,
+    pub(crate) warning_limiter: LogLimiter<&'static str, Duration>,
 }
 
 /// The state of a peer in the live layouts.
@@ -293,7 +293,7 @@ impl NodeContext {
             duels: DuelTracker::default(),
             pending_requests: BTreeMap::new(),
             rng,
-            warning_limiter: WarningLimiter::default(),
+            warning_limiter: LogLimiter::new(WARNINGS_PER_WINDOW, WARNING_WINDOW),
         }
     }
 
