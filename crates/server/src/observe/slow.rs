@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_node::{SlowRequest, SmallMap};
-use quorate_protocol::SlowRequestReport;
+use quorate_protocol::{LogLimiter, SlowRequestReport};
 use quorate_ring::NodeId;
 
 /// The maximum number of slow request log lines per [`WINDOW`].
@@ -16,12 +16,19 @@ const WINDOW: Duration = Duration::from_secs(10);
 const LATEST: usize = 5;
 
 /// Limits how many slow requests are logged, and remembers the latest.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SlowLog {
-    began: Option<Instant>,
-    written: u32,
-    suppressed: u64,
+    limiter: LogLimiter<(), Instant>,
     latest: VecDeque<SlowRequestReport>,
+}
+
+impl Default for SlowLog {
+    fn default() -> Self {
+        SlowLog {
+            limiter: LogLimiter::new(LINES_MAX, WINDOW),
+            latest: VecDeque::new(),
+        }
+    }
 }
 
 impl SlowLog {
@@ -52,7 +59,7 @@ impl SlowLog {
             took_us: duration_us,
             reason,
         });
-        let Some(suppressed) = self.admit_line(Instant::now()) else {
+        let Some(suppressed) = self.limiter.admit((), Instant::now()) else {
             return;
         };
         let response_times = slow
@@ -76,41 +83,5 @@ impl SlowLog {
             suppressed,
             "slow request"
         );
-    }
-
-    /// Applies the rate limit to a log line. If the line may be written, returns the number of
-    /// lines suppressed since the previous one. Otherwise counts it as suppressed.
-    fn admit_line(&mut self, now: Instant) -> Option<u64> {
-        if self
-            .began
-            .is_none_or(|began| now.duration_since(began) >= WINDOW)
-        {
-            self.began = Some(now);
-            self.written = 0;
-        }
-        if self.written == LINES_MAX {
-            self.suppressed += 1;
-            return None;
-        }
-        self.written += 1;
-        Some(std::mem::take(&mut self.suppressed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_are_limited_and_suppressed_lines_are_counted() {
-        let mut limit = SlowLog::default();
-        let start = Instant::now();
-        let allowed = (0..25)
-            .filter_map(|_| limit.admit_line(start))
-            .collect::<Vec<_>>();
-        assert_eq!(allowed, [0; LINES_MAX as usize]);
-        assert_eq!(limit.admit_line(start + WINDOW / 2), None);
-        assert_eq!(limit.admit_line(start + WINDOW), Some(16));
-        assert_eq!(limit.admit_line(start + WINDOW), Some(0));
     }
 }
