@@ -109,7 +109,7 @@ impl StatusArgs {
         }
         let overview = self.collect()?;
         if self.check_restart {
-            return check_restart(overview, &self.ignore, format);
+            return check_restart(&restart_blockers(overview, &self.ignore), format);
         }
         self.print(&overview, format)?;
         if self.check && !overview.warnings.is_empty() {
@@ -201,23 +201,24 @@ fn parse_warning_code(text: &str) -> Result<WarningCode, &'static str> {
         .map_err(|_| "unknown warning code; see docs/reference/warnings.md")
 }
 
-/// Fails if a warning blocks a rolling restart, unless its code is ignored.
-fn check_restart(
-    overview: Overview,
-    ignored: &[WarningCode],
-    format: Format,
-) -> Result<(), Failure> {
+/// Returns the warnings that block a rolling restart, except those with an ignored code.
+fn restart_blockers(overview: Overview, ignored: &[WarningCode]) -> Vec<Warning> {
     let mut blockers = overview.warnings;
     // A layout change is among the warnings only if `growing_region_notice` has added it.
     blockers.retain(|Warning { code, .. }| {
         (code.blocks_restart() || *code == WarningCode::LayoutChangeInProgress)
             && !ignored.contains(code)
     });
+    blockers
+}
+
+/// Prints the blockers of a restart, and fails if there are any.
+fn check_restart(blockers: &[Warning], format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(&json!({ "warnings": blockers }))?,
         Format::Table if blockers.is_empty() => output::line("Nothing blocks a node restart.")?,
         Format::Table => {
-            output::warnings(&blockers)?;
+            output::warnings(blockers)?;
             output::remark("It is not safe to stop a node now.");
         }
     }
@@ -592,10 +593,8 @@ mod tests {
 
     use super::*;
 
-    /// Six machines with 16 nodes each. `db5` and `node-40` are down, the disk of `db6` is nearly
-    /// full, some links of `db2` are broken, and a seventh machine waits to join.
-    fn overview() -> Overview {
-        let spec = |id: u64| NodeSpec {
+    fn spec(id: u64) -> NodeSpec {
+        NodeSpec {
             id: NodeId(id),
             name: format!("node-{id}"),
             region: "eu".into(),
@@ -604,7 +603,12 @@ mod tests {
             quic: format!("10.0.0.{}:{}", id.div_ceil(16), 7400 + id),
             http: String::from("127.0.0.1:8080"),
             machine: Some(format!("db{}", id.div_ceil(16))),
-        };
+        }
+    }
+
+    /// Six machines with 16 nodes each. `db5` and `node-40` are down, the disk of `db6` is nearly
+    /// full, some links of `db2` are broken, and a seventh machine waits to join.
+    fn overview() -> Overview {
         let report = |id: u64| NodeStatus {
             id,
             name: spec(id).name,
@@ -613,7 +617,7 @@ mod tests {
             disk_bytes: 1 << 30,
             disk_free_bytes: if id > 80 { id } else { 1 << 40 },
             uptime_s: 60 * id,
-            release: "0.2.0".into(),
+            release: "0.3.0".into(),
             unreachable: match id {
                 17 | 18 => (49..=64).map(|id| spec(id).name).collect(),
                 19 | 20 => vec![spec(id - 18).name],
@@ -645,6 +649,33 @@ mod tests {
             LayoutSpec::new(1, (1..=96).map(spec).collect()),
         );
         Overview::new(&status, &layout.unwrap(), 0)
+    }
+
+    #[test]
+    fn a_member_of_version_0_2_blocks_restarts() {
+        let members = LayoutSpec::new(1, [1, 17, 33].map(spec).into());
+        let layout = Layout::first(ClusterId(7), members).unwrap();
+        let may_restart = |releases: [&str; 3], ignored: &[WarningCode]| {
+            let reports = layout.nodes().iter().zip(releases);
+            let reports = reports.map(|(node, release)| NodeStatus {
+                id: node.id.0,
+                name: node.name.clone(),
+                release: release.to_owned(),
+                layout_version: layout.version(),
+                ..NodeStatus::default()
+            });
+            let status = ClusterStatus {
+                node: "node-1".into(),
+                nodes: reports.collect(),
+                ..ClusterStatus::default()
+            };
+            restart_blockers(Overview::new(&status, &layout, 0), ignored).is_empty()
+        };
+        assert!(may_restart(["0.4.0", "0.3.0", "0.20.0"], &[]));
+        assert!(!may_restart(["0.2.0"; 3], &[]));
+        let mixed = ["0.4.0", "0.3.0", "0.2.1"];
+        assert!(!may_restart(mixed, &[]));
+        assert!(may_restart(mixed, &[WarningCode::UnsupportedVersion]));
     }
 
     #[test]
@@ -698,12 +729,12 @@ mod tests {
             Columns::new(&overview, true).render_without(&hidden),
             "MACHINE  NODES     STATE         WEIGHT  KEYS   DISK       VERSION\n\
              db3      node-40   down          1       -      -          -\n\
-             db3      15 nodes  up 33m        15      15000  15.00 GiB  0.2.0\n\
+             db3      15 nodes  up 33m        15      15000  15.00 GiB  0.3.0\n\
              db5      16 nodes  down          16      -      -          -\n\
-             db2      16 nodes  up 17m        16      16000  16.00 GiB  0.2.0\n\
-             db6      16 nodes  up 1h         16      16000  16.00 GiB  0.2.0\n\
-             db1      16 nodes  up 1m         16      16000  16.00 GiB  0.2.0\n\
-             db4      16 nodes  up 49m        16      16000  16.00 GiB  0.2.0\n\
+             db2      16 nodes  up 17m        16      16000  16.00 GiB  0.3.0\n\
+             db6      16 nodes  up 1h         16      16000  16.00 GiB  0.3.0\n\
+             db1      16 nodes  up 1m         16      16000  16.00 GiB  0.3.0\n\
+             db4      16 nodes  up 49m        16      16000  16.00 GiB  0.3.0\n\
              -        16 nodes  not a member  -       -      -          -"
         );
         let each_node = Columns::new(&overview, false).render_without(&[]);

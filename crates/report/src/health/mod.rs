@@ -198,6 +198,7 @@ fn warnings(
     warnings.extend(certificates::ca_expiry_warning(nodes));
     warnings.extend(secret_mismatch_warning(status));
     warnings.extend(settings::mismatch_warnings(status, &machines));
+    warnings.extend(unsupported_version_warning(status, &machines));
     let duplicates = status
         .non_members
         .iter()
@@ -213,6 +214,26 @@ fn warnings(
         )
     }));
     Warning::group_by_machine(&warnings, &machines)
+}
+
+/// Warns of nodes that run 0.2, which stops a rolling upgrade that skips 0.3. Both versions have
+/// feature level 1, so only the version string tells them apart.
+fn unsupported_version_warning(status: &ClusterStatus, machines: &MachineMap) -> Option<Warning> {
+    let names: Vec<&str> = status
+        .nodes
+        .iter()
+        .filter(|node| node.release.starts_with("0.2."))
+        .map(|node| node.name.as_str())
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+    let message = format!(
+        "Unsupported version: 0.2 is running on {}. Upgrade the cluster to 0.3.0 first, with the \
+         CLI of 0.3.0.",
+        machines.names(&names).join(", ")
+    );
+    Some(Warning::new(WarningCode::UnsupportedVersion, message).with_nodes(&names))
 }
 
 /// Whether a node is not ready while its event loop lags. That explains its lost connections.

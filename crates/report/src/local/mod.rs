@@ -119,6 +119,7 @@ fn is_local(code: WarningCode) -> bool {
             | Code::BackupFailing
             | Code::LayoutChangeBlocked
             | Code::LayoutOutdated
+            | Code::UnsupportedVersion
     );
     let comes_from_the_cli = matches!(
         code,

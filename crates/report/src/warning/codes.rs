@@ -196,6 +196,8 @@ warning_codes! {
     UpgradeInProgress: Info,
     /// All nodes support a feature level that is not enabled yet.
     UpgradeReady: Info,
+    /// A node runs a version that is too old for a rolling upgrade to this one.
+    UnsupportedVersion: Warning,
 
     // Layout plans
     /// Rebalancing is paused, so the change would wait.
