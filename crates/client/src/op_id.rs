@@ -139,11 +139,4 @@ mod tests {
         assert!(is_corrected(Duration::ZERO));
         assert!(!is_corrected(CORRECTION_LIFETIME));
     }
-
-    #[test]
-    fn the_rejection_of_version_0_2_0_has_the_age() {
-        let message = "op_id expired: client timestamp is 65 s old (retry window 60 s); read the \
-                       value to check whether the operation was applied";
-        assert_eq!(parse_expired_age(message), Some(Duration::from_secs(65)));
-    }
 }

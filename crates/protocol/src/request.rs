@@ -74,8 +74,7 @@ pub enum Request {
     Revocations,
     /// Add these revocations, and return those that were new. Handled by the I/O driver.
     Revoke(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
-    /// Sample the requests of this node's clients. Handled by the I/O driver. Sent only to nodes
-    /// that report [`can_sample`](crate::DescribeResponse::can_sample).
+    /// Sample the requests of this node's clients. Handled by the I/O driver.
     Top(TopRequest),
     /// Start or poll a step of an erasure on this node.
     Erase(ErasureRequest),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_client::Client;
-use quorate_protocol::{ClusterStatus, NodeStatus};
+use quorate_protocol::ClusterStatus;
 use quorate_ring::{MachineReachability, NodeId};
 use tokio::time::timeout;
 
@@ -40,37 +40,7 @@ impl StatusView {
         if !cluster.endpoints.is_empty() {
             return Ok(first);
         }
-        let widest = first.or_wider_view(cluster).await;
-        Ok(widest.or_view_of_newer_node(cluster).await)
-    }
-
-    /// If this view comes from version 0.2, asks a newer node instead. Version 0.2 drops the fields
-    /// that it does not know from all reports, such as the one for a corrupt block.
-    async fn or_view_of_newer_node(self, cluster: &ClusterArgs) -> StatusView {
-        let is_old = |node: &NodeStatus| node.release.starts_with("0.2.");
-        let reports = &self.status.nodes;
-        if !reports
-            .iter()
-            .any(|node| node.name == self.status.node && is_old(node))
-        {
-            return self;
-        }
-        let layout = self.client.layout();
-        let addresses: Vec<String> = reports
-            .iter()
-            .filter(|node| !is_old(node))
-            .filter_map(|node| Some(layout.node(NodeId(node.id))?.quic.clone()))
-            .take(ALTERNATIVES_MAX)
-            .collect();
-        for address in addresses {
-            if let Some(mut other) = StatusView::query_alternative(cluster, address).await
-                && !self.reachability().exceeds(&other.reachability())
-            {
-                other.seen_elsewhere = self.seen_elsewhere;
-                return other;
-            }
-        }
-        self
+        Ok(first.or_wider_view(cluster).await)
     }
 
     /// If this view lacks a majority, queries other nodes, and returns the view with the most

@@ -210,8 +210,7 @@ impl Client {
         }
     }
 
-    /// Lists the buckets that one node and its reachable peers know. A node of version 0.2 lists
-    /// only its own.
+    /// Lists the buckets that one node and its reachable peers know.
     ///
     /// # Errors
     ///
@@ -229,10 +228,6 @@ impl Client {
             } => Ok(MergedBuckets {
                 buckets,
                 may_lack_buckets,
-            }),
-            Response::Buckets(buckets) => Ok(MergedBuckets {
-                buckets,
-                may_lack_buckets: false,
             }),
             other => Err(unexpected_response(&other, false)),
         }

@@ -53,7 +53,7 @@ async fn sample_node(
     duration: Duration,
 ) -> Result<TopSample, String> {
     let no_response = |_| format!("no response within {RESPONSE_TIMEOUT:?}");
-    let connection = timeout(RESPONSE_TIMEOUT, connect(link, transport))
+    let connection = timeout(RESPONSE_TIMEOUT, dial(link, transport))
         .await
         .map_err(no_response)??;
     let request = Request::Top(TopRequest {
@@ -82,16 +82,6 @@ pub(super) async fn dial(
     dialled.map_err(|error| format!("unreachable: {}", error.reason))
 }
 
-/// Returns a connection to a node that has confirmed, on this connection, that it can sample.
-async fn connect(link: &Arc<Link>, transport: &Transport) -> Result<Arc<NodeConnection>, String> {
-    let connection = dial(link, transport).await?;
-    match call(&connection, Request::Describe).await? {
-        Response::Described(node) if node.can_sample == Some(true) => Ok(connection),
-        Response::Described(_) => Err("version 0.2 does not support sampling".to_owned()),
-        other => Err(unexpected_response(&other, false).to_string()),
-    }
-}
-
 pub(super) async fn call(
     connection: &NodeConnection,
     request: Request,
@@ -110,20 +100,19 @@ pub(super) async fn call(
 mod tests {
     use std::sync::Mutex;
 
-    use quorate_protocol::DescribeResponse;
     use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
     use tokio::sync::oneshot;
 
     use super::*;
     use crate::link::InProcessTransport;
 
-    /// Node 1 is healthy, node 2 runs version 0.2, node 3 hangs, and node 4 hangs while it samples.
+    /// Three nodes, of which node 3 hangs.
     #[derive(Debug, Default)]
-    struct MixedCluster {
+    struct ClusterWithHungNode {
         unanswered: Mutex<Vec<oneshot::Sender<Response>>>,
     }
 
-    impl InProcessTransport for MixedCluster {
+    impl InProcessTransport for ClusterWithHungNode {
         fn layout(&self) -> Layout {
             let node = |id: u64| NodeSpec {
                 id: NodeId(id),
@@ -135,7 +124,7 @@ mod tests {
                 http: format!("10.0.0.{id}:8080"),
                 machine: None,
             };
-            let spec = LayoutSpec::new(1, (1..=4).map(node).collect());
+            let spec = LayoutSpec::new(1, (1..=3).map(node).collect());
             Layout::first(ClusterId(7), spec).unwrap()
         }
 
@@ -150,38 +139,23 @@ mod tests {
             request: Request,
             response_to: oneshot::Sender<Response>,
         ) -> Result<(), String> {
-            let response = match (node.0, request) {
-                (1 | 2 | 4, Request::Describe) => Response::Described(DescribeResponse {
-                    node: String::new(),
-                    not_ready: None,
-                    layout: "{}".into(),
-                    can_sample: (node.0 != 2).then_some(true),
-                    time_ms: None,
-                }),
-                (1, Request::Top(_)) => Response::Top(Box::default()),
-                (2, request) => panic!("version 0.2 received {request:?}"),
-                _ => {
-                    self.unanswered.lock().unwrap().push(response_to);
-                    return Ok(());
-                }
-            };
-            let _ = response_to.send(response);
+            assert!(matches!(request, Request::Top(_)), "{request:?}");
+            if node == NodeId(3) {
+                self.unanswered.lock().unwrap().push(response_to);
+            } else {
+                let _ = response_to.send(Response::Top(Box::default()));
+            }
             Ok(())
         }
     }
 
     #[tokio::test]
-    async fn old_and_hung_nodes_are_not_sampled() {
-        let client = Client::in_process(Arc::new(MixedCluster::default()));
+    async fn a_hung_node_is_not_sampled() {
+        let client = Client::in_process(Arc::new(ClusterWithHungNode::default()));
         let mut samples = client.sample_requests(Duration::ZERO).await;
         samples.sort_by(|a, b| a.node.cmp(&b.node));
         let errors: Vec<_> = samples.iter().map(|s| s.result.clone().err()).collect();
-        let expected = [
-            None,
-            Some("version 0.2 does not support sampling"),
-            Some("no response within 3s"),
-            Some("no response within 3s"),
-        ];
+        let expected = [None, None, Some("no response within 3s")];
         assert_eq!(errors, expected.map(|error| error.map(String::from)));
     }
 }

@@ -336,8 +336,8 @@ pub struct DescribeResponse {
     /// The layout as JSON.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub layout: Bytes,
-    /// Whether the node understands [`Request::Top`](crate::Request::Top). The I/O driver sets this
-    /// field. `None` from version 0.2.
+    /// The I/O driver sets this to `true`. Without it, the CLI of 0.3 sends no
+    /// [`Request::Top`](crate::Request::Top).
     pub can_sample: Option<bool>,
     /// The node's corrected time, in milliseconds since the Unix epoch. The I/O driver sets this
     /// field. `None` if no other machine's clock agrees with it, and before version 0.4.

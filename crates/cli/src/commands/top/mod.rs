@@ -28,8 +28,8 @@ const LOAD_HEADINGS: [&str; 4] = ["REQ/S", "SHARE", "R/S", "W/S"];
 /// of a key. A key is listed only if it stands out from the sampling error.
 ///
 /// Requires the role `metrics`. Keys are shown only for buckets that the credential may read.
-/// Nodes that are unreachable, have not joined or run version 0.2 are listed as not sampled. The
-/// exit code is 0 if any node was sampled.
+/// Nodes that are unreachable or have not joined are listed as not sampled. The exit code is 0 if
+/// any node was sampled.
 #[derive(clap::Args)]
 pub(crate) struct TopArgs {
     /// How long to sample, from 1s to 60s
