@@ -343,9 +343,10 @@ impl Manifest {
     }
 
     /// Versions before 0.4 listed `local_conditions` for every Redis database. Restoring it would
-    /// let each region hand out the same locks, although no user has chosen that.
+    /// let each region hand out the same locks, although no user has chosen that. Their manifests
+    /// have no `address`.
     fn remove_implied_local_conditions(&mut self) {
-        if !self.version.starts_with("0.2.") && !self.version.starts_with("0.3.") {
+        if self.address.is_some() {
             return;
         }
         let lists = self
@@ -493,14 +494,14 @@ mod tests {
     #[tokio::test]
     async fn only_chosen_local_conditions_are_restored() {
         let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
-        for (version, kind, is_kept) in [
-            ("0.3.0", "redis", false),
-            ("0.3.0", "map", true),
-            ("0.4.0", "redis", true),
+        for (address, kind, is_kept) in [
+            (None, "redis", false),
+            (None, "map", true),
+            (Some("db1:7400"), "redis", true),
         ] {
             let properties = [("kind", kind), ("local_conditions", "true")];
             let mut manifest = manifest_with_runs(&[]);
-            manifest.version = version.to_owned();
+            manifest.address = address.map(str::to_owned);
             manifest.buckets.push(BucketManifest {
                 name: "b".to_owned(),
                 properties: Some(properties.map(|(a, b)| (a.to_owned(), b.to_owned())).into()),
