@@ -115,13 +115,11 @@ fn assert_alone(cluster: &mut Cluster, node: u16, states: &[KeyState]) {
     cluster.await_all();
 }
 
-/// Starts the receiver, and waits for a stream if the senders support it. They may run version 0.2,
-/// if `BENCH_BINARY` names a script that selects each node's binary.
+/// Starts the receiver, and waits for a stream.
 fn start_receiver(cluster: &mut Cluster) {
     cluster.start_node_with(RECEIVER, settings);
     cluster.await_all();
-    let streams_min = i64::from(cluster.metric(SENDERS[0], STREAMS).is_some());
-    cluster.await_metric(RECEIVER, STREAMS, |streams| streams >= streams_min);
+    cluster.await_metric(RECEIVER, STREAMS, |streams| streams >= 1);
 }
 
 #[test]

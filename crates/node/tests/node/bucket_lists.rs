@@ -89,7 +89,6 @@ fn a_listing_at_startup_waits_for_the_connections() {
     assert_eq!(outcome(&c, listing), COMPLETE);
 }
 
-/// Clients of version 0.2 cannot decode the other response.
 #[test]
 fn an_ordinary_listing_is_local() {
     let mut c = with_stale_node();

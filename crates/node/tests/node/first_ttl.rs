@@ -1,9 +1,8 @@
 //! A replica that may be behind looks for a missed first TTL before it adds to a counter, set or
 //! map (rule R16). Node 2 is that replica, and its exchanges are held back.
 
-use quorate_crdt::datatypes::has_ttl;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, ExpirySpec, Message, ReplicaRequest, Request, Response};
+use quorate_protocol::{BucketKind, ExpirySpec, Request, Response};
 
 use crate::harness::*;
 
@@ -153,25 +152,6 @@ fn an_addition_ignores_a_read_that_would_reject_it() {
     while_stopped(&mut c, |c| c.change(0, with_test_ttl(increment(i64::MAX))));
     add_behind(&mut c, increment(1));
     assert_eq!(value_after_ttl(&mut c), None);
-}
-
-/// Version 0.2 skips the field that requests the record.
-#[test]
-fn an_addition_proceeds_if_replicas_return_only_digests() {
-    let mut c = Cluster::expiring(3, BucketKind::Set);
-    while_stopped(&mut c, |c| {
-        c.change(0, with_test_ttl(elements(&["a"], &[])))
-    });
-    let caller = c.submit(2, elements(&["b"], &[]));
-    for mut envelope in c.hold(is_read) {
-        if let Message::Replica(_, _, ReplicaRequest::Read(read)) = &mut envelope.message {
-            read.record_if_ttl = None;
-        }
-        c.arrive(envelope);
-    }
-    c.settle_without(is_exchange);
-    assert!(c.is_written(caller));
-    assert!(!has_ttl(&c.record(2, KEY)));
 }
 
 /// Returns the bytes that an increment through node 2 sends, while node 0 keeps the counter busy.

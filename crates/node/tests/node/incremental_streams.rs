@@ -3,8 +3,8 @@
 use quorate_causal::{Actor, Dot};
 use quorate_node::Limits;
 use quorate_protocol::{
-    MaintenanceReply, MaintenanceRequest, Message, Rejection, ReplicaReply, ReplicaRequest,
-    RequestId, StreamRequest,
+    MaintenanceReply, MaintenanceRequest, Message, Rejection, ReplicaReply, RequestId,
+    StreamRequest,
 };
 use quorate_storage::Family;
 
@@ -123,31 +123,6 @@ fn a_record_is_streamed_if_any_of_its_values_is_new() {
     filled.c.start_exchanges(2, 0);
     assert_eq!(catch_up(&mut filled), KEYS / 5 + 1);
     assert_eq!(filled.c.live(2, &key).len(), 2);
-}
-
-/// Version 0.2 ignores the dots in a request.
-#[test]
-fn a_sender_that_ignores_the_dots_declines_and_the_exchange_continues() {
-    let mut filled = missing_every(5);
-    let c = &mut filled.c;
-    c.start_exchanges(2, 0);
-    c.run_without(SECOND, |envelope| {
-        matches!(
-            envelope.as_maintenance(),
-            Some(MaintenanceRequest::Stream(_))
-        )
-    });
-    let mut requests = 0;
-    for envelope in &mut c.wire {
-        if let Message::Replica(_, _, ReplicaRequest::Maintenance(request)) = &mut envelope.message
-            && let MaintenanceRequest::Stream(request) = &mut **request
-        {
-            requests += request.seen.take().iter().count();
-        }
-    }
-    assert_eq!(requests, 1);
-    assert_eq!(catch_up(&mut filled), 0);
-    assert_eq!(filled.c.total("KeyReconciled"), KEYS / 5);
 }
 
 #[test]

@@ -231,13 +231,15 @@ fn all_nodes_of_a_machine_with_a_slow_disk_are_slow() {
 }
 
 #[test]
-fn a_slow_node_steps_aside_for_requests_from_version_0_2() {
-    let (mut t, [owner, second, third]) = cluster(3);
-    t.hosts[third].is_version_0_2 = true;
+fn a_slow_node_steps_aside_for_requests_from_a_non_member() {
+    let (mut t, [owner, second, _]) =
+        with_linearizable_bucket(Cluster::at_rest_with_spares(3, 1, limits()));
+    let spare = 3;
+    t.c.call_and_wait(spare, put(KEY, "v"));
     t.hosts[owner].sync_time = 100 * MS;
     run_with_puts(&mut t, second, 10 * SECOND);
     t.c.log.clear();
-    assert!(worst_latency(&mut t) < 50 * MS);
+    assert!(t.time(spare, put(KEY, "v")) < 50 * MS);
     assert_eq!(t.c.total("OwnershipAcquired"), 0);
 }
 

@@ -64,13 +64,6 @@ impl DegradedNode {
         self.victim
     }
 
-    /// In every other run with slow syncs, the node that acts like version 0.2: it ignores that the
-    /// victim is slow.
-    pub(crate) fn old_node(&self, seed: u64, layout: &Layout) -> Option<usize> {
-        let has_old_node = self.fault == Slow(Outlier::Syncs) && (seed / 4).is_multiple_of(2);
-        has_old_node.then(|| (self.victim + 1) % layout.nodes().len())
-    }
-
     fn inject(&self, world: &mut World) {
         let name = match self.fault {
             Degradation::HangingSyncs => {

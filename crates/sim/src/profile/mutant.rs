@@ -275,8 +275,6 @@ pub enum Mutant {
     HideSlowness,
     /// Commit reports omit the receiver's response time, so only a slow disk makes a node slow.
     HideResponseTimes,
-    /// A slow node serves the requests of nodes that do not know that it is slow.
-    ServeWhileSlow,
     /// Replies to commit reports confirm any clock, so a replica with a skewed clock remains the
     /// write owner (against rule L13).
     HideOwnerSkew,
@@ -481,7 +479,6 @@ impl Mutant {
             Mutant::HideDegradation
             | Mutant::HideSlowness
             | Mutant::HideResponseTimes
-            | Mutant::ServeWhileSlow
             | Mutant::HideOwnerSkew
             | Mutant::IgnoreDuelBackoff => Profile::LINEARIZABLE_DEGRADED,
             _ => Profile::SHORT,

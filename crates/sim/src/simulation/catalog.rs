@@ -121,8 +121,7 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     } else if profile.degraded {
         let mut rng = stream(seed, 55);
         let fault = DegradedNode::draw(seed, layout, &mut rng);
-        let old_node = fault.old_node(seed, layout);
-        actors.add_workload(RecoveryWorkload::new(rng, fault.victim(), old_node));
+        actors.add_workload(RecoveryWorkload::new(rng, fault.victim()));
         actors.add_fault(fault);
     } else if profile.linearizable {
         add_linearizable(actors, seed, profile, linearizable_rng);

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use quorate_node::Event as NodeEvent;
 use quorate_protocol::{
     Action, Condition, Consistency, ExpirySpec, Get, KeyResponse, KeyWrite, LockClient,
-    LockOperation, LockOutcome, MaintenanceRequest, Message, NewValue, Options, PropertyChanges,
-    Rejection, ReplicaRequest, Request, Response, Value,
+    LockOperation, LockOutcome, NewValue, Options, PropertyChanges, Rejection, Request, Response,
+    Value,
 };
 use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
@@ -72,8 +72,6 @@ pub(crate) struct RecoveryWorkload {
     log: Log<Op>,
     /// The degraded node, which the clients do not contact.
     victim: usize,
-    /// The node that neither sends nor reads the health fields that version 0.2 lacks.
-    old_node: Option<usize>,
     duel_failures: u32,
     /// The number of proposer backoffs when each request was sent, by its key.
     backoffs_before: BTreeMap<String, u64>,
@@ -82,10 +80,9 @@ pub(crate) struct RecoveryWorkload {
 }
 
 impl RecoveryWorkload {
-    pub(crate) fn new(rng: ChaCha12Rng, victim: usize, old_node: Option<usize>) -> Self {
+    pub(crate) fn new(rng: ChaCha12Rng, victim: usize) -> Self {
         RecoveryWorkload {
             victim,
-            old_node,
             log: Log::new(CALLERS),
             duel_failures: 0,
             backoffs_before: BTreeMap::new(),
@@ -274,18 +271,6 @@ impl Workload for RecoveryWorkload {
                 ));
             }
             _ => {}
-        }
-    }
-
-    fn on_delivery(&mut self, _: &mut World, from: usize, to: usize, message: &mut Message) {
-        if self.old_node.is_some_and(|old| old == from || old == to)
-            && let Message::Replica(_, _, ReplicaRequest::Maintenance(request)) = message
-            && let MaintenanceRequest::CommitReport(report) = &mut **request
-            && let Some(health) = &mut report.health
-        {
-            health.sync_us = None;
-            health.response = None;
-            health.slowness = None;
         }
     }
 

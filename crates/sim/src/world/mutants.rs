@@ -397,9 +397,6 @@ impl Mutator {
             (Some(Mutant::IgnoreDuelBackoff), Message::Request(_, header, _)) => {
                 header.is_last_resort |= world.fault_log.clocks_jumped.is_empty();
             }
-            (Some(Mutant::ServeWhileSlow), Message::Request(_, header, _)) => {
-                header.is_last_resort |= world.faults.outlier.is_some();
-            }
             (Some(mutant), Message::Reply(_, reply)) => mutate_reply(world, mutant, to, reply),
             _ => {}
         }

@@ -129,7 +129,6 @@ test_mutants! {
     HideDegradation
     HideSlowness
     HideResponseTimes
-    ServeWhileSlow
     HideOwnerSkew
     UseOwnClock
     TrustStaleSamples
@@ -193,7 +192,6 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         UnconfirmedRead => 15,
         HideSlowness => 20,
         PurgeEarly => 22,
-        ServeWhileSlow => 24,
         HideRemovals => 27,
         HideResponseTimes => 28,
         CountInitialReplicas => 36,

@@ -171,12 +171,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dialler_of_version_0_2_needs_no_extra_round_trip() {
-        let old_provider = CryptoProvider {
-            kx_groups: vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1],
-            ..CryptoProvider::clone(&provider())
-        };
-        let config = rustls::ClientConfig::builder_with_provider(old_provider.into())
+    fn a_handshake_needs_no_extra_round_trip() {
+        let config = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(RootCertStore::empty())

@@ -261,8 +261,8 @@ impl NodeContext {
         self.health.slow.contains(&node)
     }
 
-    /// Whether `node` takes slow nodes into account when it chooses an owner. Nodes of version 0.2
-    /// do not, and nodes outside the layouts get no reports.
+    /// Whether `node` takes slow nodes into account when it chooses an owner. That takes an
+    /// exchange of health reports, which nodes outside the layouts do not get.
     pub(crate) fn knows_slow_nodes(&self, node: NodeId) -> bool {
         let peer = self.peers.get(&node);
         peer.is_some_and(|peer| peer.health.report.sync_us.is_some())

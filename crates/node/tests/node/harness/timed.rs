@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input, Time};
-use quorate_protocol::{MaintenanceRequest, Message, ReplicaRequest, Request};
+use quorate_protocol::Request;
 use quorate_storage::{CommitEvent, CommitSeq};
 
 use super::*;
@@ -18,8 +18,6 @@ pub(crate) struct Host {
     /// If set, the process runs only in the first tenth of each such period.
     pub(crate) pause_period: Option<Duration>,
     pub(crate) is_saturated: bool,
-    /// Whether the node neither sends nor reads the health fields that version 0.2 lacks.
-    pub(crate) is_version_0_2: bool,
     /// The end of the sync in progress, and its last commit.
     sync: Option<(Time, CommitSeq)>,
 }
@@ -77,11 +75,8 @@ impl TimedCluster {
     }
 
     fn step(&mut self) {
-        for mut envelope in std::mem::take(&mut self.c.wire) {
+        for envelope in std::mem::take(&mut self.c.wire) {
             let Envelope { from, to, .. } = envelope;
-            if self.hosts[from].is_version_0_2 || self.hosts[to].is_version_0_2 {
-                remove_new_health_fields(&mut envelope.message);
-            }
             let link_delay = self.link_delays.get(&(from, to)).copied();
             let delay = self.hosts[to].delay + link_delay.unwrap_or_default();
             self.in_flight.push((self.c.now.after(delay), envelope));
@@ -135,16 +130,5 @@ impl TimedCluster {
         if self.c.nodes[at].wake_at().is_some_and(|due| due <= now) {
             self.c.input(at, Input::Wake);
         }
-    }
-}
-
-fn remove_new_health_fields(message: &mut Message) {
-    if let Message::Replica(_, _, ReplicaRequest::Maintenance(request)) = message
-        && let MaintenanceRequest::CommitReport(report) = &mut **request
-        && let Some(health) = &mut report.health
-    {
-        health.sync_us = None;
-        health.response = None;
-        health.slowness = None;
     }
 }
