@@ -22,7 +22,7 @@ pub(super) fn release_files() -> Vec<PathBuf> {
     fs::read_dir(releases)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|folder| folder.join("messages.txt").exists())
+        .filter(|folder| folder.join("cluster.tar.gz").exists())
         .map(|folder| folder.join("rows.txt"))
         .collect()
 }
