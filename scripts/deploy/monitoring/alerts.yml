@@ -14,8 +14,7 @@
 # web instead, set the external label `quorate_docs_url`
 # (docs/operating/monitoring.md#runbook-links).
 #
-# docs/reference/warnings.md#alerts lists the alert for each warning of `quorate status`. Nodes of
-# version 0.2 do not export quorate_warning, so rules that also use other metrics still cover them.
+# docs/reference/warnings.md#alerts lists the alert for each warning of `quorate status`.
 groups:
   - name: quorate
     rules:
@@ -76,8 +75,9 @@ groups:
       - alert: QuorateNodeNotReady
         expr: >-
           (quorate_ready == 0 and quorate_uptime_seconds)
-          or quorate_partitions_recovering > 0
-          or max without (code, severity) (quorate_warning{code="node_inactive"}) == 1
+          or max without (code, severity) (
+            quorate_warning{code=~"node_inactive|node_recovering"}
+          ) == 1
         for: 5m
         labels:
           severity: warning
@@ -376,8 +376,8 @@ groups:
 
       - alert: QuoratePartitionTooLarge
         expr: >-
-          quorate_partition_max_bytes >= 2 ^ 30
-          and quorate_partition_max_bytes / quorate_partition_average_bytes >= 4
+          quorate_partition_max_bytes
+          and on (instance, node) quorate_warning{code="large_partition"} == 1
         for: 1h
         labels:
           severity: warning

@@ -27,15 +27,15 @@ tests:
         values: 268435456x120
       - series: quorate_hints_rejected_total{instance="node-1"}
         values: 0+3x120
-      # A partition has 5 GiB, and the others 1 GiB.
+      # A partition of node-1 is much larger than its others.
       - series: quorate_partition_max_bytes{instance="node-1"}
         values: 5368709120x120
-      - series: quorate_partition_average_bytes{instance="node-1"}
-        values: 1073741824x120
+      - series: quorate_warning{instance="node-1", code="large_partition", severity="warning"}
+        values: 1x120
       - series: quorate_partition_max_bytes{instance="node-2"}
         values: 2147483648x120
-      - series: quorate_partition_average_bytes{instance="node-2"}
-        values: 1073741824x120
+      - series: quorate_warning{instance="node-2", code="large_partition", severity="warning"}
+        values: 0x120
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 100m
@@ -181,6 +181,8 @@ tests:
         values: 1x40
       - series: quorate_warning{instance="node-2", code="disk_slow", severity="warning"}
         values: 1x40
+      - series: quorate_warning{instance="node-2", code="node_recovering", severity="warning"}
+        values: 1x40
       - series: quorate_disk_backlog_rejections_total{instance="node-2"}
         values: 0+3x40
       - series: quorate_disk_free_bytes{instance="node-1"}
@@ -198,6 +200,8 @@ tests:
         eval_time: 35m
         exp_samples:
           - labels: '{alertname="QuorateNodeNotReady", instance="node-1", severity="warning"}'
+            value: 1
+          - labels: '{alertname="QuorateNodeNotReady", instance="node-2", severity="warning"}'
             value: 1
           - labels: '{alertname="QuorateDiskNearlyFull", instance="node-1", severity="warning"}'
             value: 1
@@ -236,7 +240,7 @@ tests:
             value: 1
 
   # The nodes are 100 seconds ahead of Prometheus. node-1 is another 6 seconds ahead, and node-2
-  # another 5. node-6 runs version 0.2, and rejects writes because of its clock.
+  # another 5. node-6 rejects writes, because no other machine has confirmed its clock.
   - interval: 1m
     input_series:
       - series: quorate_clock_timestamp_seconds{instance="node-1"}

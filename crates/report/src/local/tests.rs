@@ -350,14 +350,17 @@ fn the_rules_select_the_exported_codes_that_the_reference_lists() {
 
 #[test]
 fn each_code_that_the_general_rule_excludes_has_another_rule() {
-    // Rules cover these through metrics that version 0.2 exports too.
+    // The rules for these use other metrics, which cover more than the warning does.
     let covered_by_other_metrics = [
+        // Gateways export no warnings.
         "ca_expiring",
+        // The warning ends when the certificate is about to expire, or expires with its CA.
         "certificate_expiring",
+        // The alert fires at twice the reserve.
         "disk_full",
-        "large_partition",
+        // A node outside the layouts exports no warnings.
         "node_not_ready",
-        "node_recovering",
+        // The warning ends while the node is also not ready, which would interrupt the average.
         "node_unhealthy",
     ];
     let excluded = matched_codes(rules()["QuorateNodeWarning"], "code!~");
@@ -395,15 +398,4 @@ fn the_rules_have_the_thresholds_of_status() {
     };
     assert!(!warns_of_ca(left_s + 1));
     assert!(warns_of_ca(left_s));
-
-    let bytes = 1 << threshold("QuoratePartitionTooLarge", "max_bytes >= 2 ^ ");
-    let ratio = threshold("QuoratePartitionTooLarge", "average_bytes >= ");
-    let warns_of_partition = |bytes, average_bytes| {
-        warns(Code::LargePartition, &|own| {
-            own.largest_partition = Some(partition(bytes, average_bytes));
-        })
-    };
-    assert!(warns_of_partition(bytes, bytes / ratio));
-    assert!(!warns_of_partition(bytes - 1, 1));
-    assert!(!warns_of_partition(bytes, bytes / ratio + 1));
 }
