@@ -258,9 +258,9 @@
 //! # Compatibility
 //!
 //! Code that uses the documented API compiles with later 0.x versions. The client works with nodes
-//! up to two minor versions older or newer. After an upgrade, nodes may reject a stored [`Context`]
-//! or [`Session`], but never misread it. The content of an [`Explanation`] is unstable. The public
-//! types are independent of the wire protocol.
+//! from 0.3.0 on that are up to two minor versions older or newer. After an upgrade, nodes may
+//! reject a stored [`Context`] or [`Session`], but never misread it. The content of an
+//! [`Explanation`] is unstable. The public types are independent of the wire protocol.
 
 // Module overview:
 //

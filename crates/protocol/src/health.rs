@@ -57,7 +57,7 @@ pub struct HealthReport {
     pub suspects: Vec<(u64, Suspicion)>,
     /// Whether the sender's event loop is saturated, in which case its latency is not a symptom.
     pub is_saturated: bool,
-    /// The median duration of the sender's latest syncs, in microseconds. `None` from version 0.2.
+    /// The median duration of the sender's latest syncs, in microseconds. Senders always set it.
     pub sync_us: Option<u64>,
     /// The receiver's response time, as the sender measures it. `None` if it does not monitor the
     /// receiver, or has no other node in their region to compare it with.

@@ -113,7 +113,7 @@ pub struct CommitReport {
     pub secret: u32,
     /// The free and the required disk space in bytes, if the sender's disk is nearly full.
     pub full: Option<(u64, u64)>,
-    /// The sender's health observations. Version 0.2 sends `None` if it has nothing to report.
+    /// The sender's health observations. `None` counts as an empty report.
     pub health: Option<HealthReport>,
     /// The number of times the sender has lost its connection to the receiver since startup.
     pub disconnects: u64,
@@ -205,7 +205,7 @@ pub struct StreamRequest {
     pub keys_min: u64,
     /// The encoded dots that the requesting vnode has seen, for an incremental stream. The other
     /// replica then omits the records that have no other live dot. It agrees to stream if many of
-    /// its dots are missing, whatever `keys_min` is. Version 0.2 skips this field.
+    /// its dots are missing, whatever `keys_min` is.
     #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub seen: Option<Bytes>,
 }

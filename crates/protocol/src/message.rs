@@ -71,7 +71,7 @@ pub struct Header {
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub principals: Vec<Principal>,
     /// For [`Request::Buckets`]: whether the node first merges the bucket tables of its peers, and
-    /// responds with [`Response::MergedBuckets`]. Version 0.2 ignores this field.
+    /// responds with [`Response::MergedBuckets`].
     pub merges_tables: Option<bool>,
     /// For an exclusive write and its pre-read: the receiver's permission, which the sender holds.
     /// The receiver replies with [`ReplicaReply::Revoked`] if it is no longer valid.
@@ -246,8 +246,7 @@ pub struct ReadRequest {
     /// The checksum of the coordinator's own encoded record. A replica whose record has the same
     /// checksum replies with [`ReplicaReply::SameRecord`] instead of sending it.
     pub checksum: Option<u128>,
-    /// Whether a counter, set or map with a TTL is returned in full despite `digest_only`. Version
-    /// 0.2 skips this field, and returns the digest.
+    /// Whether a counter, set or map with a TTL is returned in full despite `digest_only`.
     pub record_if_ttl: Option<bool>,
 }
 

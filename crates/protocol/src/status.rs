@@ -145,18 +145,18 @@ pub struct NodeStatus {
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub cluster_settings: BTreeMap<String, String>,
     /// The ids of the peers that run on the node's host. `None` if there are none, or if the node
-    /// knows no peer on another host. Version 0.2 omits this field.
+    /// knows no peer on another host.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub same_host_peers: Option<Vec<u64>>,
     /// The first few database files that have or may have a corrupt block. `None` if the node knows
-    /// of no such block, or runs 0.2.0.
+    /// of no such block.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub corrupt_files: Option<Vec<String>>,
     /// The node's latencies, if it is a latency outlier in its region.
     pub slowness: Option<Slowness>,
-    /// Recent disk, event loop and network measurements. `None` just after startup, and from 0.2.
+    /// Recent disk, event loop and network measurements. `None` just after startup.
     pub latency: Option<LatencyStats>,
-    /// The resources of the node's host. `None` just after startup, in `quorate dev`, and from 0.2.
+    /// The resources of the node's host. `None` just after startup, and in `quorate dev`.
     pub capacity: Option<HostCapacity>,
 }
 

@@ -64,8 +64,7 @@ pub struct NodeOverview {
     pub reason: Option<String>,
     /// Fraction of all replicas assigned to this node, from 0 to 1.
     pub ownership: f64,
-    /// Disk, event loop and network figures. Absent if the node did not respond, has just started,
-    /// or runs version 0.2.
+    /// Disk, event loop and network figures. Absent if the node did not respond or just started.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub latency: Option<NodeLatency>,
     /// Reported status. Absent if the node did not respond.

@@ -116,9 +116,8 @@ pub enum Response {
     Lock(LockOutcome),
     /// Revoked tokens and certificates. Nodes also send this unsolicited, with request id 0.
     Revocations(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
-    /// Like [`Response::Buckets`], after merging the bucket tables of the reachable nodes. Version
-    /// 0.2 cannot decode it, so it is sent only for
-    /// [`Header::merges_tables`](crate::Header::merges_tables).
+    /// Like [`Response::Buckets`], after merging the bucket tables of the reachable nodes. It is
+    /// the response to [`Header::merges_tables`](crate::Header::merges_tables).
     MergedBuckets {
         /// The buckets, sorted by name.
         #[cfg_attr(test, proptest(strategy = "few()"))]

@@ -64,8 +64,8 @@ pub(super) fn check_disks(
     warnings
 }
 
-/// Identifies a node's file system by its host and device number. Version 0.2 reports no device,
-/// so all such nodes of a machine are assumed to share one.
+/// Identifies a node's file system by its host and device number. The nodes of a machine that
+/// report no device, as just after their start, are assumed to share one.
 fn file_system_key<'a>(node: &Receiver<'a>, layout: &'a Layout) -> (&'a str, Option<u64>) {
     let machine = node.plan.machine.as_str();
     let device = node.report.capacity.and_then(|it| it.file_system);
