@@ -110,8 +110,7 @@ pub(super) fn load_text(
 /// Turns overrides of a node's client addresses into the corresponding machine addresses.
 ///
 /// An override applies to all nodes of the process, which cannot each bind the same address. This
-/// way, one container environment serves any number of nodes, and contains no variable that version
-/// 0.2 rejects.
+/// way, one container environment serves any number of nodes.
 fn assign_addresses_to_machine(overrides: &mut Settings) {
     for (node_key, machine_key) in [
         ("http_listen", "machine_http_listen"),

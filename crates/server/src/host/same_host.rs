@@ -5,8 +5,8 @@
 //! host names and boot ids would raise false alarms, because cloned virtual machines and containers
 //! share them. The sockets carry no data.
 //!
-//! Nodes of version 0.2 and nodes on other systems than Linux appear to be on other hosts. Any
-//! local process can bind such a name, so the result serves only for a warning.
+//! Nodes on other systems than Linux appear to be on other hosts. Any local process can bind such a
+//! name, so the result serves only for a warning.
 
 use std::collections::BTreeSet;
 use std::io;
