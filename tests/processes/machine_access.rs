@@ -1,4 +1,5 @@
-//! Roles, the audit log and revocation at a machine's addresses, where colocated nodes serve the requests.
+//! Roles, the audit log and revocation at a machine's addresses, where colocated nodes serve the
+//! requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

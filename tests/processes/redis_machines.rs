@@ -179,7 +179,8 @@ fn scripts_and_subscriber_counts_survive_node_restarts() {
     for address in &addresses {
         await_frontend(address);
     }
-    // A frontend may disconnect its subscribers once more, when it notices a colocated node's restart.
+    // A frontend may disconnect its subscribers once more, when it notices a colocated node's
+    // restart.
     let has_counted_both = |node| {
         let _subscribers = [1, 2].map(|node| subscribe(node, "subscribe", "sports"));
         let mut client = connect(node);

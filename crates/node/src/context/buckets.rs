@@ -135,8 +135,8 @@ impl NodeContext {
             return;
         }
         let mut nodes = self.up_peers();
-        let sibling = self.next_node_on_machine(&nodes);
-        nodes.retain(|node| !self.monitoring.is_idle(*node) || Some(*node) == sibling);
+        let colocated = self.next_node_on_machine(&nodes);
+        nodes.retain(|node| !self.monitoring.is_idle(*node) || Some(*node) == colocated);
         nodes.retain(|node| *node != from);
         self.send_entry(nodes, &merged);
     }

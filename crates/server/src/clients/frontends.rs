@@ -58,8 +58,8 @@ impl Frontends {
         })
     }
 
-    /// Serves the clients of `listeners` until `shutdown` becomes true, and then drains them. `nodes`
-    /// are all nodes that serve these addresses, and `redis_stats` their statistics.
+    /// Serves the clients of `listeners` until `shutdown` becomes true, and then drains them.
+    /// `nodes` are all nodes that serve these addresses, and `redis_stats` their statistics.
     pub(crate) async fn serve(
         self: Arc<Self>,
         listeners: ClientAddresses<Listener>,

@@ -52,8 +52,8 @@ pub struct NodeStartError {
 }
 
 impl Machine {
-    /// Starts all nodes in parallel, because startup mostly waits for the disk. On return, the nodes
-    /// listen, but may not be connected to a majority of their region yet; `/readyz` and
+    /// Starts all nodes in parallel, because startup mostly waits for the disk. On return, the
+    /// nodes listen, but may not be connected to a majority of their region yet; `/readyz` and
     /// `quorate ready` report when they are.
     ///
     /// Raises the process's open file limit as far as possible, and divides it among the nodes.

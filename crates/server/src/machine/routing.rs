@@ -22,8 +22,8 @@ use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response
 use super::slots::NodeSlot;
 use crate::node::handle::NodeHandle;
 
-/// How long after a request's deadline the frontend still waits for the other node, whose own timeout
-/// response says which replicas were missing.
+/// How long after a request's deadline the frontend still waits for the other node, whose own
+/// timeout response says which replicas were missing.
 const RESPONSE_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// How often a waiting request checks that the other node is still responsive.
@@ -74,8 +74,8 @@ impl RoutingBackend {
         }
     }
 
-    /// Executes a request on a colocated node. If that fails and the request certainly had no effect,
-    /// executes it on this node.
+    /// Executes a request on a colocated node. If that fails and the request certainly had no
+    /// effect, executes it on this node.
     async fn hand_over(
         &self,
         target: &NodeHandle,

@@ -23,8 +23,8 @@ use crate::observe::top::Sampler;
 /// as often.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 
-/// One run of a node: a queue into its driver, and the state that the driver publishes. It is usable
-/// from any thread.
+/// One run of a node: a queue into its driver, and the state that the driver publishes. It is
+/// usable from any thread.
 #[derive(Debug)]
 pub(crate) struct NodeHandle {
     pub(crate) cluster: ClusterId,

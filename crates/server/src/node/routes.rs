@@ -40,8 +40,8 @@ pub(crate) struct Route {
 }
 
 impl Routes {
-    /// Returns the routes of `node`, or `None` if these are still current. `process` has the names of
-    /// all nodes in the process.
+    /// Returns the routes of `node`, or `None` if these are still current. `process` has the names
+    /// of all nodes in the process.
     pub(crate) fn updated(
         &self,
         node: &Node,

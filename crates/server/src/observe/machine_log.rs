@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use quorate_ring::NodeId;
 
-/// How long a `down` or `draining` covers the other nodes. They notice a dead peer within seconds of
-/// each other. With a longer time, a line would also hide unrelated failures of other nodes.
+/// How long a `down` or `draining` covers the other nodes. They notice a dead peer within seconds
+/// of each other. With a longer time, a line would also hide unrelated failures of other nodes.
 const COVER_TIME: Duration = Duration::from_secs(10);
 
 /// Logs at level `info` if the condition holds, and otherwise at level `debug`.

@@ -68,9 +68,9 @@ impl WrongClockFault {
 
 /// Returns a node that does not share a machine with `node`.
 fn draw_other_machine(world: &mut World, node: usize) -> usize {
-    let siblings = world.cluster.nodes_on_same_machine(node);
+    let colocated = world.cluster.nodes_on_same_machine(node);
     let others: Vec<usize> = (0..world.cluster.hosts.len())
-        .filter(|other| !siblings.contains(other))
+        .filter(|other| !colocated.contains(other))
         .collect();
     others[world.rng.random_range(0..others.len())]
 }

@@ -287,7 +287,7 @@ pub enum Mutant {
     /// After a step, a node serves requests with its own clock until the next round of samples.
     SkipClockWait,
     /// The layout does not say which nodes share a machine, so they vouch for each other's clocks.
-    CountSiblingClocks,
+    CountColocatedClocks,
     /// While a machine is down, replies confirm any clock, so a node deletes values by a time that
     /// no other machine has reached.
     DeleteByOwnClock,
@@ -395,7 +395,7 @@ impl Mutant {
             Mutant::UseOwnClock
             | Mutant::TrustStaleSamples
             | Mutant::SkipClockWait
-            | Mutant::CountSiblingClocks => Profile::focused(TargetScenario::WrongClock),
+            | Mutant::CountColocatedClocks => Profile::focused(TargetScenario::WrongClock),
             Mutant::DeleteByOwnClock => Profile::focused(TargetScenario::UnconfirmedClock),
             Mutant::ForwardNoEntries
             | Mutant::ForwardProposedDrops

@@ -38,7 +38,7 @@ impl Setup {
             .map(|position| {
                 let id = lifecycle::founder_id(seed, profile, position);
                 let mut spec = node_spec(id, 1, profile.regions, machines);
-                if profile.mutant == Some(Mutant::CountSiblingClocks) {
+                if profile.mutant == Some(Mutant::CountColocatedClocks) {
                     spec.machine = None;
                 }
                 spec

@@ -133,7 +133,7 @@ test_mutants! {
     UseOwnClock
     TrustStaleSamples
     SkipClockWait
-    CountSiblingClocks
+    CountColocatedClocks
     DeleteByOwnClock
     IgnoreDuelBackoff
     CountInitialReplicas

@@ -47,7 +47,8 @@ pub(crate) async fn add(cluster: &ClusterArgs, nodes: &[NodeSpec]) -> Result<(),
     let apply = apply_staged(&changes, newest).map_err(Failure::new)?;
     let status = client.status().await.map_err(Failure::new)?;
     let mut missing = reachability_warnings(&known.live, &apply, &status);
-    // Colocated nodes that are already members start only after this command, so do not wait for them.
+    // Colocated nodes that are already members start only after this command, so do not wait for
+    // them.
     missing.retain(|warning| !nodes.iter().any(|node| warning.nodes.contains(&node.name)));
     if !missing.is_empty() {
         let messages: Vec<_> = missing.into_iter().map(|warning| warning.message).collect();

@@ -144,7 +144,8 @@ impl<'a> Batch<'a> {
                 policy.transactions_max = count / 2;
                 Vec::new()
             }
-            // Only this node has failed, for example to get a permit. A colocated node can run the rest.
+            // Only this node has failed, for example to get a permit. A colocated node can run the
+            // rest.
             Err(error) if !is_sent => {
                 let own = self.transactions[..count]
                     .iter()
@@ -167,8 +168,9 @@ impl<'a> Batch<'a> {
         )
     }
 
-    /// Checks a colocated node's transaction against the credentials of its own node. The batch reads with
-    /// the first transaction's token, and the nodes may not have seen the same revocations yet.
+    /// Checks a colocated node's transaction against the credentials of its own node. The batch
+    /// reads with the first transaction's token, and the nodes may not have seen the same
+    /// revocations yet.
     fn authorize_reads(&self, transaction: &OptimisticTransaction) -> Result<(), Error> {
         if self.is_own(transaction) {
             return Ok(());

@@ -59,7 +59,8 @@ impl Executor {
         };
         let id = (script_owner(&caller), hash_tag);
         let (results, extra_reads) = queues.submit(id, self.frontend, transactions, start).await;
-        // The connection waits for its quota, because a wait during the turn would delay colocated nodes.
+        // The connection waits for its quota, because a wait during the turn would delay colocated
+        // nodes.
         charge_reads(&caller, extra_reads).await;
         results
     }

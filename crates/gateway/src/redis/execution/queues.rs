@@ -2,9 +2,9 @@
 //! al., 2010).
 //!
 //! The frontend of a queue's first transaction has the *turn*: it runs the next batch, which also
-//! contains the transactions of its colocated nodes. No task outlives its node, so a node can restart at
-//! any time. Each frontend has its own thread, which may also hang. The turn is therefore a lease,
-//! and waiting connections evict a frontend that does not renew it.
+//! contains the transactions of its colocated nodes. No task outlives its node, so a node can
+//! restart at any time. Each frontend has its own thread, which may also hang. The turn is
+//! therefore a lease, and waiting connections evict a frontend that does not renew it.
 //!
 //! *Invariant:* if a frontend loses its turn during a batch, the batch's transactions end with an
 //! unknown outcome and never run again, because their commit may have been sent.

@@ -1,7 +1,8 @@
 //! A copy of a frontend's subscriptions, in which `PUBLISH` counts receivers from any thread.
 //!
-//! The subscription table is locked during matching and delivery, so colocated nodes must not use it. The
-//! locks here are only held to copy or change pointers. Publishers match a snapshot without a lock.
+//! The subscription table is locked during matching and delivery, so colocated nodes must not use
+//! it. The locks here are only held to copy or change pointers. Publishers match a snapshot without
+//! a lock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU16, Ordering};

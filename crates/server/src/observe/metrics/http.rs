@@ -8,8 +8,8 @@ use quorate_gateway::{ConnectionStats, RedisStats};
 use super::registry::{Family, Registry};
 use super::table::{metrics, metrics_by_label, scraped};
 
-/// HTTP and Redis frontend counters. They outlive a node's restarts, so that no total in a machine's
-/// `INFO` decreases.
+/// HTTP and Redis frontend counters. They outlive a node's restarts, so that no total in a
+/// machine's `INFO` decreases.
 #[derive(Debug, Default)]
 pub(crate) struct FrontendStats {
     pub(crate) http: Arc<ConnectionStats>,

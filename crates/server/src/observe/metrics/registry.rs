@@ -1,7 +1,7 @@
 //! The list of a node's metrics.
 //!
-//! `prometheus-client` encodes them. Its own `Registry` and `Family` cannot be read, so it could not
-//! merge the series of several nodes under one name, as both text formats require.
+//! `prometheus-client` encodes them. Its own `Registry` and `Family` cannot be read, so it could
+//! not merge the series of several nodes under one name, as both text formats require.
 
 use std::collections::BTreeMap;
 use std::fmt;
