@@ -162,7 +162,7 @@ tests:
             value: 1
 
   # Node a and db3 fail 2 % of their requests, which the traffic of node b must not hide. Node b has
-  # an old layout, and another setting than its sibling.
+  # an old layout, and another setting than node b.
   - interval: 1m
     input_series:
       - series: quorate_requests_total{instance="db1", node="a", outcome="ok"}
@@ -222,7 +222,7 @@ tests:
                 2% of client requests to db3 were rejected or timed out in the last 5 minutes.
               runbook_url: file:///usr/share/doc/quorate/docs/operating/failures.md#failed-requests
 
-  # Only node a has warnings, so the larger values of its sibling do not select the peer or region.
+  # Only node a has warnings, so the larger values of node b do not select the peer or region.
   - interval: 1m
     input_series:
       - series: quorate_warning{instance="db1", node="a", code="hints_full"}

@@ -251,7 +251,7 @@ fn the_status_blames_a_machine_with_most_nodes_for_its_own_skew() {
 }
 
 #[test]
-fn siblings_do_not_confirm_the_clock_of_a_machine_that_boots_isolated() {
+fn colocated_nodes_do_not_confirm_the_clock_of_a_machine_that_boots_isolated() {
     let mut c = cluster(&THREE_BY_THREE, with_kind(BucketKind::Lww));
     stop(&mut c, 3..9);
     boot(&mut c, 0..3, 1_000 * STEP_MS);
