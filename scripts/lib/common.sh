@@ -158,6 +158,12 @@ install_python_tools() {
     printf '%s\n' "$*" >"$dir/installed"
 }
 
+# install_python_client_tools DIR [PACKAGE…]: the same, with what crates/client-python needs.
+install_python_client_tools() {
+    install_python_tools "$@" aiohappyeyeballs==2.7.1 certifi==2026.10.19.post1 httptools==0.9.0 \
+        python-socks==3.2.2
+}
+
 # install_cargo_tool NAME VERSION [OPTION…]: builds a tool into target/tools/bin, unless it is there
 # already. It is a debug build, because optimising all crates takes longer than most tools run.
 install_cargo_tool() {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import socket
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, cast
@@ -95,6 +96,14 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Client]]:
 def client(connect: Callable[..., Client], url: str) -> Client:
     """A client of the cluster."""
     return connect(url)
+
+
+@pytest.fixture
+def refusing() -> Iterator[str]:
+    """A URL whose port refuses connections."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{unused.getsockname()[1]}"
 
 
 @pytest.fixture

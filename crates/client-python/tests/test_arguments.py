@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import httpx
 import pytest
 import quorate_client
+from interception import Attempt, mocked, reply
 from quorate_client import Client, NoResponseError, ProblemError, Session
+from quorate_client._http import Response, TransportError
 
 # A valid value of each option that is not its default.
 VALUES: dict[str, Any] = {
@@ -62,21 +64,21 @@ class Recorder:
 
     def __init__(self) -> None:
         self._sent: list[object] = []
-        self.client = Client("http://a", transport=httpx.MockTransport(self._response), timeout=5)
+        self.client = mocked(Client("http://a", timeout=5), self._response)
 
-    def _response(self, request: httpx.Request) -> httpx.Response:
-        if request.url.path == "/healthz":
-            return httpx.Response(200)
-        params, headers = dict(request.url.params), dict(request.headers)
+    def _response(self, request: Attempt) -> Response:
+        if request.path == "/healthz":
+            return reply(200)
+        params, headers = dict(request.params), dict(request.headers)
         is_long = int(params.pop("timeout", "0").removesuffix("ms")) > 5_000
-        del headers["quorate-request-id"]
+        del headers["Quorate-Request-Id"]
         body = json.loads(request.content) if request.content.startswith(b"{") else {}
         if len(body.get("op_id", "")) == 36:
             del body["op_id"]
         self._sent.append((params, headers, body, is_long))
         document: dict[str, Any] = {"type": "counter", "value": 1, "context": "c", "next": None}
         document |= {"results": [], "keys": [], "items": [], "created": False}
-        return httpx.Response(200, json=document, headers={"quorate-context": "c", "etag": '"a:1"'})
+        return reply(200, json=document, headers={"quorate-context": "c", "etag": '"a:1"'})
 
     def sent(self, call: Call, **options: Any) -> list[object] | None:
         """The requests of a call. `None` if the client rejects it."""
@@ -128,15 +130,15 @@ def test_all_reads_and_all_writes_share_their_options(method: str) -> None:
 
 
 def test_the_read_after_an_increment_uses_its_options() -> None:
-    def respond(request: httpx.Request) -> httpx.Response:
-        if request.url.path == "/healthz":
-            return httpx.Response(200)
-        assert request.url.params["sloppy"] == "false"
-        assert int(request.url.params["timeout"].removesuffix("ms")) > 5_000
+    def respond(request: Attempt) -> Response:
+        if request.path == "/healthz":
+            return reply(200)
+        assert request.params["sloppy"] == "false"
+        assert int(request.params["timeout"].removesuffix("ms")) > 5_000
         is_read = request.method == "GET"
-        return httpx.Response(200, json={"value": 7, "context": "c"} if is_read else {})
+        return reply(200, json={"value": 7, "context": "c"} if is_read else {})
 
-    client = Client("http://a", transport=httpx.MockTransport(respond))
+    client = mocked(Client("http://a"), respond)
     assert client.bucket("b").counter("k").incr(sloppy=False, timeout=60) == 7
 
 
@@ -163,15 +165,15 @@ def test_a_set_add_rejects_a_context() -> None:
         Recorder().client.bucket("b").set("k").add("a", context="c")
 
 
-@pytest.mark.parametrize("failure", [httpx.ReadTimeout("slow"), httpx.ReadError("reset")])
-def test_only_a_missed_deadline_is_a_timeout(failure: Exception) -> None:
-    def respond(_request: httpx.Request) -> httpx.Response:
-        raise failure
+@pytest.mark.parametrize("is_timeout", [True, False])
+def test_only_a_missed_deadline_is_a_timeout(is_timeout: bool) -> None:
+    def respond(_request: Attempt) -> Response:
+        raise TransportError("failed", is_timeout)
 
-    client = Client("http://a", transport=httpx.MockTransport(respond))
+    client = mocked(Client("http://a"), respond)
     with pytest.raises(quorate_client.QuorateError) as raised:
         client.bucket("b").put("k", "v")
-    assert raised.value.is_timeout == isinstance(failure, httpx.ReadTimeout)
+    assert raised.value.is_timeout == is_timeout
 
 
 def test_a_token_appears_in_no_error(connect: Callable[..., Client], url: str) -> None:
@@ -185,9 +187,10 @@ def test_a_token_appears_in_no_error(connect: Callable[..., Client], url: str) -
 
 
 @pytest.mark.parametrize("scheme", ["http://", "ftp://", ""])
-def test_a_password_in_a_url_appears_in_no_error(scheme: str) -> None:
-    with pytest.raises((ValueError, NoResponseError), match="127.0.0.1:9") as raised:
-        Client(f"{scheme}ada:secret@127.0.0.1:9", timeout=0.01).buckets()
+def test_a_password_in_a_url_appears_in_no_error(scheme: str, refusing: str) -> None:
+    address = refusing.removeprefix("http://")
+    with pytest.raises((ValueError, NoResponseError), match=address) as raised:
+        Client(f"{scheme}ada:secret@{address}", timeout=0.01).buckets()
     assert "secret" not in repr(raised.value)
 
 
@@ -199,3 +202,48 @@ def test_a_put_rejects_metadata_that_no_header_can_hold(
 ) -> None:
     with pytest.raises(ValueError, match="invalid metadata .* batch"):
         client.bucket("client-test").put(key, "x", meta=meta)
+
+
+INJECTION = "x\r\nQuorate-Meta-Injected: 1"
+
+
+@pytest.mark.parametrize("option", ["content_type", "context", "if_match"])
+@pytest.mark.parametrize("text", [INJECTION, "x\n", "x\ry", "x\0"])
+def test_an_option_cannot_add_a_header(client: Client, key: str, option: str, text: str) -> None:
+    bucket = client.bucket("client-test")
+    options: Any = {option: text}
+    with pytest.raises(ValueError, match="control character"):
+        bucket.put(key, "x", **options)
+    assert not bucket.get(key)
+
+
+def test_a_stored_session_cannot_add_a_header(client: Client, key: str) -> None:
+    cookie = base64.urlsafe_b64encode(json.dumps([["client-test", key, INJECTION]]).encode())
+    with pytest.raises(ValueError, match="control character"):
+        client.in_session(Session(cookie.decode())).bucket("client-test").put(key, "x")
+
+
+def test_keys_and_parameters_cannot_change_the_request(client: Client, key: str) -> None:
+    bucket = client.bucket("client-test")
+    name = f"{key}?ttl=1ms&a=#%2F+ HTTP/1.1{INJECTION}\r\n\r\n"
+    bucket.put(name, "x", w="all")
+    [value] = bucket.get(name).siblings
+    assert (value.meta, value.expires) == ({}, None)
+    assert list(bucket.keys(name)) == [name]
+    with pytest.raises(ProblemError, match="ttl"):
+        bucket.put(key, "x", ttl="1h&w=1")
+
+
+def test_metadata_may_be_empty_or_not_ascii(client: Client, key: str) -> None:
+    meta = {"empty": "", "name": "\u00a0Zoë\u2028\t\u0085"}
+    client.bucket("client-test").put(key, "x", meta=meta, w="all")
+    assert client.bucket("client-test").get(key).siblings[0].meta == meta
+
+
+@pytest.mark.parametrize(
+    "url", ["http://a b", "http://a:port", "http://a?x=1", "http://ada:secret/@a", "http://[::1"]
+)
+def test_an_invalid_url_is_rejected(url: str) -> None:
+    with pytest.raises(ValueError, match="invalid URL") as raised:
+        Client(url)
+    assert "secret" not in repr(raised.value) and not raised.value.__context__

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from interception import hooked
 from quorate_client import (
     BatchError,
     BatchOperation,
@@ -612,7 +613,7 @@ def test_a_session_reads_again_if_the_value_changes_before_its_metadata(
         methods.append("backoff")
 
     put("first")
-    with Client(url, event_hooks={"request": [overwrite_once]}) as client:
+    with hooked(Client(url), overwrite_once) as client:
         monkeypatch.setattr(client._inner._sender.transport, "sleep", back_off)
         [value] = client.in_session(Session()).bucket("client-test").get(key).siblings
     assert (value.data, value.meta) == (b"second", {"note": "second\n"})

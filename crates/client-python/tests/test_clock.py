@@ -10,9 +10,10 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import Any
 
-import httpx
 import pytest
+from interception import Attempt, hooked
 from quorate_client import Client, Counter, ProblemError, QuorateError, _op_id, _sending
+from quorate_client._http import Response, TransportError
 
 SetClock = Callable[[int], None]
 YEAR_S = 365 * 86_400
@@ -31,18 +32,18 @@ class Increments:
     The `Date` header is a day behind by default, so only rejections can correct the clock.
     """
 
-    def __init__(self, url: str, key: str, *faults: Callable[[httpx.Response], Any] | None) -> None:
+    def __init__(self, url: str, key: str, *faults: Callable[[Response], Any] | None) -> None:
         self.ids: list[str] = []
         self.date = formatdate(time.time() - 86_400, usegmt=True)
         self._faults = list(faults)
-        client = Client(url, timeout=30, event_hooks={"response": [self._on_response]})
+        client = hooked(Client(url, timeout=30), after=self._on_response)
         bucket = client.bucket("client-test-counters").ensure(kind="counter")
         self.counter: Counter = bucket.counter(key)
 
-    def _on_response(self, response: httpx.Response) -> None:
-        response.headers["Date"] = self.date
-        if response.request.method == "POST":
-            self.ids.append(json.loads(response.request.content)["op_id"])
+    def _on_response(self, request: Attempt, response: Response) -> None:
+        response.headers["date"] = self.date
+        if request.method == "POST":
+            self.ids.append(json.loads(request.content)["op_id"])
             if self._faults and (fault := self._faults.pop(0)):
                 fault(response)
 
@@ -52,13 +53,13 @@ class Increments:
         return "".join(chr(ord("a") + distinct.index(op_id)) for op_id in self.ids)
 
 
-def lose(_: httpx.Response) -> None:
-    raise httpx.ReadError("the response is lost")
+def lose(_: Response) -> None:
+    raise TransportError("the response is lost")
 
 
-def replace_at_proxy(response: httpx.Response) -> None:
-    response.status_code = 503
-    response.headers["Content-Type"] = "text/plain"
+def replace_at_proxy(response: Response) -> None:
+    response.status = 503
+    response.headers["content-type"] = "text/plain"
 
 
 @pytest.mark.parametrize("ahead_s", [-65, -3_600, -100 * YEAR_S, 3_600, 10_000 * YEAR_S])
@@ -135,13 +136,13 @@ def test_a_new_clients_increment_leaves_a_hung_node_soon(
     url: str, key: str, set_clock: SetClock, ahead_s: int
 ) -> None:
     Client(url).bucket("client-test-counters").ensure(kind="counter")
-    sent: list[httpx.Request] = []
+    sent: list[Attempt] = []
     set_clock(ahead_s)
     with socket.create_server(("127.0.0.1", 0)) as server:
         hung = f"http://127.0.0.1:{server.getsockname()[1]}"
-        with Client(hung, url, timeout=20, event_hooks={"request": [sent.append]}) as client:
+        with hooked(Client(hung, url, timeout=20), sent.append) as client:
             assert client.bucket("client-test-counters").counter(key).incr() == 1
-    assert sent[0].extensions["timeout"]["read"] == _sending.ATTEMPT_TIMEOUT_MIN_S
+    assert sent[0].timeouts.receive_s == _sending.ATTEMPT_TIMEOUT_MIN_S
 
 
 def test_a_wrong_clock_does_not_fail_a_first_increment_whose_response_is_lost(
@@ -149,14 +150,14 @@ def test_a_wrong_clock_does_not_fail_a_first_increment_whose_response_is_lost(
 ) -> None:
     methods: list[str] = []
 
-    def lose_first_increment(response: httpx.Response) -> None:
-        methods.append(response.request.method)
+    def lose_first_increment(request: Attempt, response: Response) -> None:
+        methods.append(request.method)
         if methods.count("POST") == 1:
             lose(response)
 
     Client(url).bucket("client-test-counters").ensure(kind="counter")
     set_clock(-3_600)
-    with Client(url, timeout=30, event_hooks={"response": [lose_first_increment]}) as client:
+    with hooked(Client(url, timeout=30), after=lose_first_increment) as client:
         counter = client.bucket("client-test-counters").counter(key)
         assert [counter.incr(), counter.incr()] == [1, 2]
     # The client asks for the time only once.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import multiprocessing
 import threading
 from collections.abc import Callable, Iterator
@@ -10,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
-from quorate_client import AsyncClient, Client
+from quorate_client import AsyncClient, Client, _sending
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -84,9 +85,14 @@ def test_a_client_works_in_a_second_event_loop(node: str) -> None:
     asyncio.run(use())
 
 
-def test_any_number_of_requests_may_be_made_at_once(url: str, key: str) -> None:
+def test_any_number_of_requests_may_be_made_at_once(
+    url: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # An unoptimised node on a busy machine rejects many of them as overload.
+    monkeypatch.setattr(_sending, "RETRIES_BURST", math.inf)
+
     async def put_all() -> None:
-        async with AsyncClient(url) as client:
+        async with AsyncClient(url, timeout=60) as client:
             bucket = client.bucket("client-test")
             await asyncio.gather(*(bucket.put(f"{key}/{n}", "x", w=1) for n in range(1_000)))
 

@@ -16,9 +16,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
+from interception import Attempt, hooked
 from quorate_client import AsyncClient, Bucket, Client, _pool
+from quorate_client._http import Response
 
 # The bound of each wait. Most of it is a margin for busy machines.
 WAIT_MAX_S = 30
@@ -95,8 +96,9 @@ def test_a_get_may_be_interrupted_at_any_line(
     bucket.put(key, "value", w="all")
 
     def interrupt(step: int) -> bool:
-        with interrupted(step, "quorate_client", "httpcore._sync") as place:
+        with interrupted(step, "quorate_client") as place:
             bucket.get(f"{key}/other")
+            assert not place, "the interruption did not reach the caller"
         assert bucket.get(key).text() == "value", place
         return bool(place)
 
@@ -121,23 +123,22 @@ def test_a_lock_may_be_interrupted_at_any_line(locks: Bucket, key: str) -> None:
 def test_an_acquisition_that_arrives_after_its_release_is_released(
     url: str, locks: Bucket, key: str
 ) -> None:
-    delayed: list[httpx.Request] = []
+    delayed: list[Attempt] = []
     is_delivered = threading.Event()
 
-    def delay_acquisition(request: httpx.Request) -> None:
+    def delay_acquisition(request: Attempt) -> None:
         if request.method == "POST":
             delayed.append(request)
             raise Interruption
 
-    def deliver(_: httpx.Response) -> None:
+    def deliver(*_: object) -> None:
         if delayed:
-            with httpx.Client(trust_env=False) as http:
-                http.send(delayed.pop()).raise_for_status()
+            assert delayed.pop().deliver().is_success
             is_delivered.set()
 
-    hooks = {"request": [delay_acquisition], "response": [deliver]}
+    client = hooked(Client(url), delay_acquisition, deliver)
     with pytest.raises(Interruption):
-        Client(url, event_hooks=hooks).bucket("locks").lock(key, lease=3_600).acquire()
+        client.bucket("locks").lock(key, lease=3_600).acquire()
     assert is_delivered.wait(WAIT_MAX_S)
     until(lambda: not locks.get(key), "the lock is still held")
 
@@ -145,24 +146,23 @@ def test_an_acquisition_that_arrives_after_its_release_is_released(
 def test_a_poll_that_arrives_after_the_waiter_has_left_is_released(
     url: str, locks: Bucket, key: str
 ) -> None:
-    polls: list[httpx.Request] = []
+    polls: list[Attempt] = []
     is_delivered = threading.Event()
 
-    def delay_second_poll(request: httpx.Request) -> None:
+    def delay_second_poll(request: Attempt) -> None:
         if request.method == "POST":
             # Without this, each poll would take five seconds.
-            request.url = request.url.copy_set_param("wait", "1ms")
+            request.params["wait"] = "1ms"
             polls.append(request)
             if len(polls) == 2:
                 raise Interruption
 
-    def deliver(response: httpx.Response) -> None:
-        if response.request.method == "DELETE" and not is_delivered.is_set():
-            with httpx.Client(trust_env=False, timeout=WAIT_MAX_S) as http:
-                http.send(polls[1])
+    def deliver(request: Attempt, _: Response) -> None:
+        if request.method == "DELETE" and not is_delivered.is_set():
+            polls[1].deliver()
             is_delivered.set()
 
-    client = Client(url, event_hooks={"request": [delay_second_poll], "response": [deliver]})
+    client = hooked(Client(url), delay_second_poll, deliver)
     with locks.lock(key):
         with pytest.raises(Interruption):
             client.bucket("locks").lock(key, lease=3_600).acquire()
@@ -176,17 +176,17 @@ def test_an_interrupted_acquisition_does_not_wait_for_a_hung_release(
     has_returned = threading.Event()
     waits: list[bool] = []
 
-    def hang_release(request: httpx.Request) -> None:
+    def hang_release(request: Attempt) -> None:
         if request.method == "DELETE":
             waits.append(has_returned.wait(WAIT_MAX_S))
 
-    def interrupt_acquisition(response: httpx.Response) -> None:
-        if response.request.method == "POST":
+    def interrupt_acquisition(request: Attempt, _: Response) -> None:
+        if request.method == "POST":
             raise Interruption
 
-    hooks = {"request": [hang_release], "response": [interrupt_acquisition]}
+    client = hooked(Client(url), hang_release, interrupt_acquisition)
     with pytest.raises(Interruption):
-        Client(url, event_hooks=hooks).bucket("locks").lock(key, lease=3_600).acquire()
+        client.bucket("locks").lock(key, lease=3_600).acquire()
     has_returned.set()
     until(lambda: waits and not locks.get(key), "the lock is still held")
     assert all(waits)
@@ -233,6 +233,8 @@ def test_a_watch_reports_a_delete_after_an_interruption_at_any_line(url: str, ke
 def run_program(name: str, *arguments: str) -> None:
     program = Path(__file__).parent / "programs" / name
     environment = {**os.environ, "PYTHONWARNINGS": "ignore"}
+    # The programs import `interception`.
+    environment["PYTHONPATH"] = str(Path(__file__).parent)
     command = [sys.executable, str(program), *arguments]
     subprocess.run(command, env=environment, check=True, timeout=4 * WAIT_MAX_S)
 
@@ -250,10 +252,10 @@ def test_signal_handlers_do_not_block_other_threads(url: str, key: str) -> None:
 
 
 def test_cancellations_lose_no_slots(url: str, key: str) -> None:
-    admitted: list[httpx.Request] = []
+    admitted: list[Attempt] = []
     is_blocking = False
 
-    async def block(request: httpx.Request) -> None:
+    async def block(request: Attempt) -> None:
         if is_blocking:
             admitted.append(request)
             await asyncio.Event().wait()
@@ -269,7 +271,7 @@ def test_cancellations_lose_no_slots(url: str, key: str) -> None:
 
     async def main() -> None:
         nonlocal is_blocking
-        async with AsyncClient(url, timeout=WAIT_MAX_S, event_hooks={"request": [block]}) as client:
+        async with hooked(AsyncClient(url, timeout=WAIT_MAX_S), block) as client:
             bucket = client.bucket("client-test")
             await bucket.put(key, "value", w="all")
             await asyncio.gather(*(cancel_repeatedly(client) for _ in range(140)))
@@ -294,16 +296,16 @@ def test_a_waiter_that_is_cancelled_twice_leaves_the_lock_queue(
         return locks.get_json(key)["waiters"]
 
     async def cancel() -> None:
-        deletes: list[httpx.Request] = []
+        deletes: list[Attempt] = []
 
-        async def cancel_first_delete(request: httpx.Request) -> None:
+        async def cancel_first_delete(request: Attempt) -> None:
             if request.method == "DELETE":
                 deletes.append(request)
                 if len(deletes) == 1:
                     waiter.cancel()
                     await asyncio.sleep(0)
 
-        async with AsyncClient(url, event_hooks={"request": [cancel_first_delete]}) as client:
+        async with hooked(AsyncClient(url), cancel_first_delete) as client:
             waiter = asyncio.create_task(client.bucket("locks").lock(key, lease=3_600).acquire())
             await asyncio.to_thread(until, waiters, "no waiter")
             waiter.cancel()

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-import httpx
 import pytest
+from interception import reply
 from quorate_client import ProblemError, Session
+from quorate_client._http import Response
 from test_sending import Nodes, rejection
 
 NEW: dict[str, Any] = {"new_member": {"a": [1]}}
 
 
-def response(status: int = 200, **members: Any) -> httpx.Response:
-    return httpx.Response(status, headers={"Quorate-New": "1"}, json={**members, **NEW})
+def response(status: int = 200, **members: Any) -> Response:
+    return reply(status, headers={"Quorate-New": "1"}, json={**members, **NEW})
 
 
 def test_new_members_and_texts_are_ignored() -> None:
@@ -47,7 +48,7 @@ def test_a_new_kind_of_problem_is_an_error_like_others() -> None:
 
 def test_a_problem_of_a_proxy_may_lack_members() -> None:
     headers = {"Content-Type": "application/problem+json; charset=utf-8"}
-    nodes = Nodes(httpx.Response(403, headers=headers, json={"title": "Go away"}))
+    nodes = Nodes(reply(403, headers=headers, json={"title": "Go away"}))
     with pytest.raises(ProblemError, match="Go away") as raised:
         nodes.client.bucket("b").put("k", "x")
     assert raised.value.status == 403

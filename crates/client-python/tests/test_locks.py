@@ -15,8 +15,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
+from interception import Attempt, hooked
 from quorate_client import (
     AsyncClient,
     Bucket,
@@ -25,6 +25,7 @@ from quorate_client import (
     LockedError,
     LockLostError,
 )
+from quorate_client._http import Response, TransportError
 
 ROOT = Path(__file__).parents[3]
 GUIDES = [ROOT / "docs/using/consistency.md", ROOT / "docs/using/locks.md"]
@@ -144,8 +145,8 @@ def test_waiters_are_served_in_arrival_order(
 
 
 def test_a_timeout_names_the_holder_and_leaves_the_queue(url: str, locks: Bucket, key: str) -> None:
-    sent: list[httpx.Request] = []
-    with Client(url, url, event_hooks={"request": [sent.append]}) as client, locks.lock(key):
+    sent: list[Attempt] = []
+    with hooked(Client(url, url), sent.append) as client, locks.lock(key):
         with pytest.raises(LockedError, match=rf"held by .+ \(pid {os.getpid()}\)"):
             client.bucket("locks").lock(key, timeout=1).acquire()
         assert locks.get_json(key)["waiters"] == []
@@ -170,7 +171,7 @@ def test_a_cancellation_leaves_the_queue(url: str, locks: Bucket, key: str) -> N
 def test_a_holder_whose_renewal_hangs_learns_of_the_loss(url: str, locks: Bucket, key: str) -> None:
     is_connected = threading.Event()
     is_connected.set()
-    with Client(url, event_hooks={"request": [lambda _: is_connected.wait(WAIT_MAX_S)]}) as client:
+    with hooked(Client(url), lambda _: is_connected.wait(WAIT_MAX_S)) as client:
         second = locks.lock(key, timeout=WAIT_MAX_S)
         with pytest.raises(LockLostError), client.bucket("locks").lock(key, lease=LEASE_S) as first:
             is_connected.clear()
@@ -193,13 +194,13 @@ def test_a_release_reports_a_loss_that_no_renewal_has_noticed(locks: Bucket, key
 def test_unknown_outcomes_are_resolved(url: str, locks: Bucket, key: str) -> None:
     writes: list[str] = []
 
-    def lose_every_other_response(response: httpx.Response) -> None:
-        if response.request.method != "GET":
-            writes.append(response.request.method)
+    def lose_every_other_response(request: Attempt, _: Response) -> None:
+        if request.method != "GET":
+            writes.append(request.method)
             if len(writes) % 2:
-                raise httpx.ReadError("the response is lost")
+                raise TransportError("the response is lost")
 
-    with Client(url, event_hooks={"response": [lose_every_other_response]}) as client:
+    with hooked(Client(url), after=lose_every_other_response) as client:
         # The client must not wait for the lease of its own first attempt.
         with client.bucket("locks").lock(key, lease=3_600, timeout=WAIT_MAX_S):
             pass

@@ -9,9 +9,10 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-import httpx
 import pytest
+from interception import Attempt, mocked, reply
 from quorate_client import Client, _sync
+from quorate_client._http import ConnectError, Response
 
 HOSTS = "abcdef"
 # The bound of each wait. Most of it is a margin for busy machines.
@@ -29,17 +30,16 @@ class Nodes:
 
     def client(self) -> Client:
         urls = [f"http://{host}" for host in self.hosts]
-        transport = httpx.MockTransport(self._respond)
-        return Client(*urls, transport=transport, verify=False, timeout=60)
+        return mocked(Client(*urls, timeout=60), self._respond)
 
-    def _respond(self, request: httpx.Request) -> httpx.Response:
-        host = request.url.host
+    def _respond(self, request: Attempt) -> Response:
+        host = request.host
         self.before(host)
         if host in self.down:
-            raise httpx.ConnectError("refused")
-        if request.url.path == "/readyz":
-            return httpx.Response(503 if host in self.not_ready else 200)
-        return httpx.Response(204, headers={"Quorate-Context": host})
+            raise ConnectError("refused")
+        if request.path == "/readyz":
+            return reply(503 if host in self.not_ready else 200)
+        return reply(204, headers={"Quorate-Context": host})
 
 
 def node_of(client: Client) -> str:

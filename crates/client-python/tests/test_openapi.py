@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Any
+from urllib.request import urlopen
 
-import httpx
+from interception import Attempt, hooked
 from quorate_client import (
     BatchOperation,
     BucketProperties,
@@ -17,6 +19,11 @@ from quorate_client import (
 
 READ: ReadOptions = {"r": "one", "pr": 0, "sloppy": False, "timeout": 10}
 WRITE: WriteOptions = {**READ, "w": 1, "pw": 0, "dw": 0}
+
+
+def read_document(url: str) -> Any:
+    with urlopen(f"{url}/openapi.json") as response:
+        return json.load(response)
 
 
 def use_every_method(client: Client, key: str) -> None:
@@ -47,9 +54,9 @@ def use_every_method(client: Client, key: str) -> None:
 
 
 def test_the_client_sends_only_what_the_document_describes(url: str, key: str) -> None:
-    document = httpx.get(f"{url}/openapi.json").json()
-    sent: list[httpx.Request] = []
-    with Client(url, event_hooks={"request": [sent.append]}) as client:
+    document = read_document(url)
+    sent: list[Attempt] = []
+    with hooked(Client(url), sent.append) as client:
         use_every_method(client, key)
 
     used = set()
@@ -57,19 +64,20 @@ def test_the_client_sends_only_what_the_document_describes(url: str, key: str) -
         route = route_of(document, request)
         used.add((request.method, route))
         known = parameters(document, document["paths"][route][request.method.lower()])
-        assert set(request.url.params) <= known["query"], request
-        special = {name for name in request.headers if name.startswith(("quorate-", "if-"))}
+        assert set(request.params) <= known["query"], request
+        names = map(str.lower, request.headers)
+        special = {name for name in names if name.startswith(("quorate-", "if-"))}
         special = {name for name in special if not name.startswith("quorate-meta-")}
         # The introduction of the document describes this header, because all requests take it.
         special.remove("quorate-request-id")
         assert special <= {name.lower() for name in known["header"]}, request
     assert len(used) == 18
-    overrides = [request.url.params.get("skip_unreachable_regions") for request in sent]
+    overrides = [request.params.get("skip_unreachable_regions") for request in sent]
     assert overrides.count("true") == 1
 
 
 def test_documents_have_the_members_of_their_schemas(url: str) -> None:
-    schemas = httpx.get(f"{url}/openapi.json").json()["components"]["schemas"]
+    schemas = read_document(url)["components"]["schemas"]
 
     def members(*names: str) -> set[str]:
         return set().union(*(schemas[name]["properties"] for name in names))
@@ -84,8 +92,8 @@ def test_documents_have_the_members_of_their_schemas(url: str) -> None:
     }
 
 
-def route_of(document: dict[str, Any], request: httpx.Request) -> str:
-    path = request.url.raw_path.decode().partition("?")[0]
+def route_of(document: dict[str, Any], request: Attempt) -> str:
+    path = request.path
     routes = [
         route
         for route in document["paths"]

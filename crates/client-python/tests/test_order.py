@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -15,8 +16,8 @@ from pathlib import Path
 from threading import Barrier
 from types import ModuleType
 from typing import Any
+from urllib.request import Request, urlopen
 
-import httpx
 import pytest
 from quorate_client import Client, ConditionError, ProblemError, QuorateError
 
@@ -136,7 +137,9 @@ def regions(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[list[str]]:
 def test_the_last_item_is_sold_once_in_a_partition(shop: Any, regions: list[str]) -> None:
     def cut_off(*names: str) -> None:
         route = f"{regions[0]}/v1/cluster/experiment"
-        httpx.put(route, json={"partitioned": names}, timeout=30).raise_for_status()
+        body = json.dumps({"partitioned": names}).encode()
+        request = Request(route, body, {"Content-Type": "application/json"}, method="PUT")
+        urlopen(request, timeout=30).close()
 
     with Client(regions[0], timeout=30) as eu, Client(regions[1], timeout=30) as us:
         shop.set_up(eu)

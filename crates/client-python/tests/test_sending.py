@@ -9,11 +9,12 @@ from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any, Union
 
-import httpx
 import pytest
+from interception import Attempt, mocked, reply
 from quorate_client import Client, NoResponseError, ProblemError, _sending
+from quorate_client._http import ConnectError, Response, TransportError
 
-Outcome = Union[httpx.Response, Exception]
+Outcome = Union[Response, Exception]
 
 pytestmark = pytest.mark.usefixtures("urls_in_order")
 
@@ -24,13 +25,12 @@ class Nodes:
     def __init__(
         self, *responses: Outcome, nodes: Sequence[str] = ("http://a", "http://b/")
     ) -> None:
-        self.requests: list[httpx.Request] = []
+        self.requests: list[Attempt] = []
         self._responses = responses
-        transport = httpx.MockTransport(self._respond)
-        self.client = Client(*nodes, transport=transport, timeout=0.5, token="secret")
+        self.client = mocked(Client(*nodes, timeout=0.5, token="secret"), self._respond)
 
-    def _respond(self, request: httpx.Request) -> httpx.Response:
-        if request.url.path == "/healthz":
+    def _respond(self, request: Attempt) -> Response:
+        if request.path == "/healthz":
             # A proxy may not forward the request for the time.
             return PROXY_503
         self.requests.append(request)
@@ -40,24 +40,24 @@ class Nodes:
         return response
 
     def hosts(self) -> str:
-        return "".join(request.url.host for request in self.requests)
+        return "".join(request.host for request in self.requests)
 
 
-def rejection(status: int, **members: Any) -> httpx.Response:
+def rejection(status: int, **members: Any) -> Response:
     document = {"type": f"urn:quorate:problem:kind-{status}", "title": "Title", "detail": "Detail."}
     content = json.dumps({**document, "status": status, **members})
     headers = {"Content-Type": "application/problem+json"}
-    return httpx.Response(status, headers=headers, content=content)
+    return reply(status, headers=headers, text=content)
 
 
-STORED = httpx.Response(204, headers={"Quorate-Context": "context"})
+STORED = reply(204, headers={"Quorate-Context": "context"})
 TIMEOUT = rejection(504, may_have_written=True)
-PROXY_503 = httpx.Response(503, text="upstream connection reset")
-LOST = httpx.ReadError("the connection broke")
-FOUND = httpx.Response(
+PROXY_503 = reply(503, text="upstream connection reset")
+LOST = TransportError("the connection broke")
+FOUND = reply(
     200, headers={"Quorate-Context": "c", "ETag": '"d"', "Content-Type": "text/plain"}, text="x"
 )
-COUNTED = httpx.Response(200, json={"type": "counter", "value": 7, "context": "context"})
+COUNTED = reply(200, json={"type": "counter", "value": 7, "context": "context"})
 
 
 def put(client: Client) -> None:
@@ -71,10 +71,10 @@ def increment(client: Client) -> None:
 @pytest.mark.parametrize(
     "failure",
     [
-        httpx.ConnectError("refused"),
+        ConnectError("refused"),
         rejection(503),
         rejection(504, may_have_written=False),
-        httpx.Response(503, text="too many connections to this node or from this address"),
+        reply(503, text="too many connections to this node or from this address"),
     ],
 )
 def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Outcome) -> None:
@@ -85,7 +85,7 @@ def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Outcome) -> 
     assert nodes.requests[1].headers["Authorization"] == "Bearer secret"
 
 
-@pytest.mark.parametrize("failure", [TIMEOUT, LOST, httpx.Response(502, text="a proxy"), PROXY_503])
+@pytest.mark.parametrize("failure", [TIMEOUT, LOST, reply(502, text="a proxy"), PROXY_503])
 def test_a_put_with_an_unknown_outcome_is_not_repeated(failure: Outcome) -> None:
     nodes = Nodes(failure, STORED)
     with pytest.raises((NoResponseError, ProblemError)) as raised:
@@ -150,9 +150,9 @@ def test_a_change_with_a_condition_is_not_repeated() -> None:
 
 
 def test_a_counter_without_a_number_in_its_response_is_read() -> None:
-    nodes = Nodes(httpx.Response(204), COUNTED)
+    nodes = Nodes(reply(204), COUNTED)
     increment(nodes.client)
-    nodes = Nodes(httpx.Response(204), rejection(403))
+    nodes = Nodes(reply(204), rejection(403))
     with pytest.raises(NoResponseError) as raised:
         increment(nodes.client)
     assert raised.value.is_outcome_unknown
@@ -184,38 +184,8 @@ def test_slow_requests_get_more_time() -> None:
     latency_s = nodes.client._inner._sender._latency_s
     latency_s["GET", 5] = 0.1
     nodes.client.bucket("b").get("k")
-    assert nodes.requests[0].extensions["timeout"]["read"] == pytest.approx(0.4)
+    assert nodes.requests[0].timeouts.receive_s == pytest.approx(0.4)
     assert latency_s["GET", 5] < 0.1
-
-
-def test_no_proxy_is_used_for_this_machine(
-    url: str, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("HTTP_PROXY", "http_proxy", "ALL_PROXY"):
-        monkeypatch.setenv(name, "http://127.0.0.1:9")
-    monkeypatch.delenv("NO_PROXY", raising=False)
-    monkeypatch.delenv("no_proxy", raising=False)
-    with Client(url) as client:
-        assert not client.bucket("client-test").get(key)
-    with Client("http://node-1.invalid", timeout=0.2) as client:
-        with pytest.raises(NoResponseError, match="refused"):
-            client.bucket("client-test").get(key)
-    monkeypatch.setenv("NO_PROXY", "node-1.invalid")
-    with Client("http://node-1.invalid", timeout=0.2) as client:
-        with pytest.raises(NoResponseError, match="ame"):
-            client.bucket("client-test").get(key)
-
-
-@pytest.mark.parametrize("proxy", ["socks5://127.0.0.1:9", "socks4://127.0.0.1:9"])
-def test_a_socks_proxy_does_not_matter_for_this_machine(
-    proxy: str, url: str, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("ALL_PROXY", "all_proxy"):
-        monkeypatch.setenv(name, proxy)
-    monkeypatch.delenv("NO_PROXY", raising=False)
-    monkeypatch.delenv("no_proxy", raising=False)
-    with Client(url) as client:
-        assert not client.bucket("client-test").get(key)
 
 
 @pytest.mark.parametrize("timeout", [2, timedelta(seconds=2), None])
@@ -224,14 +194,14 @@ def test_a_timeout_is_in_seconds_or_a_timedelta(timeout: Any) -> None:
     none: Any = None
     nodes.client.bucket("b").put("k", "x", timeout=timeout, ttl=none, w=none)
     expected = "500ms" if timeout is None else "2000ms"
-    sent = nodes.requests[0].url.params
+    sent = nodes.requests[0].params
     assert abs(int(sent["timeout"][:-2]) - int(expected[:-2])) < 100
     assert set(sent) == {"timeout"}
     assert Client("http://a", timeout=timeout)
 
 
 def test_a_response_to_another_request_is_not_returned() -> None:
-    other = httpx.Response(200, headers={"Quorate-Request-Id": "other"}, text="another key's value")
+    other = reply(200, headers={"Quorate-Request-Id": "other"}, text="another key's value")
     nodes = Nodes(other, rejection(404))
     with pytest.raises(ProblemError):
         nodes.client.bucket("b").get("k")
@@ -243,7 +213,7 @@ def test_a_response_to_another_request_is_not_returned() -> None:
 
 
 def test_the_rejection_of_the_only_node_reachable_is_the_response() -> None:
-    down = httpx.ConnectError("refused")
+    down = ConnectError("refused")
     urls = ["http://a", "http://b", "http://c"]
     nodes = Nodes(down, down, rejection(503), rejection(503), down, down, nodes=urls)
     for _ in range(2):
@@ -252,7 +222,7 @@ def test_the_rejection_of_the_only_node_reachable_is_the_response() -> None:
         assert (raised.value.status, raised.value.is_outcome_unknown) == (503, False)
     assert nodes.hosts() == "abc" + "cab"
     # The client connects to each further node for twice as long, so it soon knows that one is down.
-    limits = [request.extensions["timeout"]["connect"] for request in nodes.requests]
+    limits = [request.timeouts.connect_s for request in nodes.requests]
     first = _sending.ATTEMPT_TIMEOUT_MIN_S
     assert limits[:2] == limits[3:5] == [first, 2 * first]
 
@@ -274,7 +244,7 @@ def test_retries_end_with_the_timeout_and_are_limited(monkeypatch: pytest.Monkey
             nodes.client.bucket("b").get("k", timeout=0.05)
     # A burst of 20 retries, and one for every five requests.
     assert 30 < len(nodes.requests) <= 30 + 20 + 6
-    timeouts = [request.url.params["timeout"] for request in nodes.requests]
+    timeouts = [request.params["timeout"] for request in nodes.requests]
     assert all(0 < int(timeout[:-2]) <= 50 for timeout in timeouts)
 
 
@@ -290,7 +260,7 @@ def test_a_pause_may_end_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> 
     nodes = Nodes(rejection(503))
     with pytest.raises(ProblemError):
         nodes.client.bucket("b").get("k")
-    assert [request.url.params["timeout"] for request in nodes.requests] == ["500ms", "1ms"]
+    assert [request.params["timeout"] for request in nodes.requests] == ["500ms", "1ms"]
 
 
 def test_the_put_of_an_update_gets_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -303,18 +273,18 @@ def test_the_put_of_an_update_gets_the_time_that_is_left(monkeypatch: pytest.Mon
 
     monkeypatch.setattr("time.monotonic", lambda: now)
     absent = rejection(404, type="urn:quorate:problem:key-not-found")
-    absent.headers["Quorate-Context"] = "context"
+    absent.headers["quorate-context"] = "context"
     nodes = Nodes(absent, STORED)
     nodes.client.bucket("b").update_json("k", merge)
-    assert [request.url.params["timeout"] for request in nodes.requests] == ["500ms", "125ms"]
+    assert [request.params["timeout"] for request in nodes.requests] == ["500ms", "125ms"]
 
 
 def reservations(nodes: Nodes) -> list[str | None]:
-    return [request.url.params.get("reservation") for request in nodes.requests]
+    return [request.params.get("reservation") for request in nodes.requests]
 
 
 CONDITION_FAILED = rejection(412, type="urn:quorate:problem:condition-failed")
-ONE = httpx.Response(200, headers={"Quorate-Context": "context", "ETag": '"a:1"'}, json=1)
+ONE = reply(200, headers={"Quorate-Context": "context", "ETag": '"a:1"'}, json=1)
 
 
 def test_the_retry_of_an_update_takes_a_reservation() -> None:
@@ -326,7 +296,7 @@ def test_the_retry_of_an_update_takes_a_reservation() -> None:
 
 def test_an_update_accepts_an_etag_that_a_proxy_has_weakened() -> None:
     headers = {"Quorate-Context": "context", "ETag": 'W/"a:1"'}
-    nodes = Nodes(httpx.Response(200, headers=headers, json=1), STORED)
+    nodes = Nodes(reply(200, headers=headers, json=1), STORED)
     nodes.client.bucket("b").update_json("k", sum)
     assert nodes.requests[-1].headers["If-Match"] == '"a:1"'
 
@@ -341,10 +311,10 @@ def test_an_update_that_stores_nothing_ends_its_reservation() -> None:
 
 def test_changes_of_counters_sets_and_maps_return_the_fencing_token() -> None:
     headers = {"Quorate-Fencing-Token": "7"}
-    bucket = Nodes(httpx.Response(204, headers=headers)).client.bucket("b")
+    bucket = Nodes(reply(204, headers=headers)).client.bucket("b")
     assert bucket.set("k").add("a").fencing_token == 7
     assert bucket.set("k").delete() == bucket.map("k").flag("f").delete() == 7
-    counted = httpx.Response(200, headers=headers, json={"value": 0, "context": "context"})
+    counted = reply(200, headers=headers, json={"value": 0, "context": "context"})
     number = Nodes(counted).client.bucket("b").counter("k").decr()
     assert (number, number.fencing_token) == (0, 7)
 
@@ -352,9 +322,9 @@ def test_changes_of_counters_sets_and_maps_return_the_fencing_token() -> None:
 def without_primary(kind: str) -> Nodes:
     """Nodes that reach only the fallbacks of a key."""
     no_primary = rejection(503, needed=1, responded=0)
-    properties = httpx.Response(200, json={"kind": kind, "pr": 0})
+    properties = reply(200, json={"kind": kind, "pr": 0})
     absent = rejection(404, type="urn:quorate:problem:key-not-found")
-    absent.headers["Quorate-Context"] = "none"
+    absent.headers["quorate-context"] = "none"
     return Nodes(no_primary, no_primary, properties, absent, STORED)
 
 

@@ -17,8 +17,8 @@ from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
-import httpx
 import pytest
 from quorate_client import (
     AsyncClient,
@@ -156,8 +156,10 @@ class Cluster:
         return subprocess.Popen(command, env=self._env)
 
     def is_ready(self) -> bool:
-        with suppress(httpx.TransportError), httpx.Client(trust_env=False) as http:
-            return all(http.get(f"{url}/readyz").is_success for url in self.urls)
+        with suppress(OSError):
+            for url in self.urls:
+                build_opener(ProxyHandler({})).open(f"{url}/readyz", timeout=5).close()
+            return True
         return False
 
 

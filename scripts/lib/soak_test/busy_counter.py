@@ -31,7 +31,7 @@ COST_WINDOWS = 3
 def import_client(root):
     """Imports the client of this source tree, and installs its dependencies if necessary."""
     prefix = root / "target/python-soak"
-    script = 'source scripts/lib/common.sh; install_python_tools "$0" httpx==0.28.1 sniffio==1.3.1'
+    script = 'source scripts/lib/common.sh; install_python_client_tools "$0"'
     subprocess.run(["bash", "-euo", "pipefail", "-c", script, prefix], cwd=root, check=True)
     [packages] = prefix.glob("lib/python*/site-packages")
     sys.path[:0] = [str(packages), str(root / "crates/client-python/src")]

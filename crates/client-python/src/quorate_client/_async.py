@@ -9,17 +9,14 @@ import asyncio
 import base64
 import contextlib
 import copy
-import functools
 import math
 import os
 import random
 import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
-
-import httpx
 
 from . import _values
 from ._errors import (
@@ -32,8 +29,9 @@ from ._errors import (
     lacks_majority,
     problem,
 )
+from ._http import Response
 from ._lock import LEASE_DEFAULT_S, AsyncLock
-from ._pool import REQUESTS_MAX, Pool, http_options
+from ._pool import REQUESTS_MAX, Pool
 from ._queue import RequestQueue
 from ._requests import (
     BatchOperation,
@@ -55,8 +53,10 @@ from ._requests import (
     has_increment,
     path,
 )
+from ._routes import Verify
 from ._sending import Sender, resolve_cluster
 from ._session import Session
+from ._streams import AsyncioStream
 from ._values import CrdtValue, Entry, IncrementResult, PutResult, UpdateResult
 from ._watch import AsyncWatch
 
@@ -85,9 +85,7 @@ UPDATE_BACKOFF_MAX_S = 0.1
 class AsyncTransport:
     """The transport for `asyncio`."""
 
-    def __init__(self, options: Mapping[str, Any], urls: Sequence[str]) -> None:
-        self._new_http = functools.partial(httpx.AsyncClient, **http_options(options, urls))
-        self._new_http()  # Fail early on invalid options.
+    def __init__(self) -> None:
         self._pools: dict[asyncio.AbstractEventLoop, Pool] = {}
         # An event loop has only weak references to its tasks.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -96,7 +94,7 @@ class AsyncTransport:
         loop = asyncio.get_running_loop()
         pool = self._pools.get(loop)
         if pool is None or pool.process != os.getpid():
-            pool = Pool(self._new_http, RequestQueue(REQUESTS_MAX, asyncio.Event))
+            pool = Pool(AsyncioStream.connect, RequestQueue(REQUESTS_MAX, asyncio.Event))
             # Connections cannot be used any more when their event loop is closed.
             open_loops = {loop: old for loop, old in self._pools.items() if not loop.is_closed()}
             self._pools = {**open_loops, loop: pool}
@@ -182,7 +180,7 @@ class BaseClient:
 
     async def close(self) -> None:
         """Closes the connections. A later request opens new ones."""
-        await self._sender.transport.pool().close()
+        self._sender.transport.pool().close()
 
 
 class AsyncClient(BaseClient):
@@ -193,11 +191,11 @@ class AsyncClient(BaseClient):
         *urls: str,
         token: str | None = None,
         timeout: Timeout | None = None,
-        **http: Any,
+        verify: Verify = True,
     ) -> None:
         """See `Client`."""
         nodes, token = resolve_cluster(urls, token)
-        super().__init__(Sender(AsyncTransport(http, nodes), nodes, token, timeout))
+        super().__init__(Sender(AsyncTransport(), nodes, token, timeout, verify))
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -654,7 +652,7 @@ class AsyncBucket:
 
     async def _send(
         self, method: str, kind: str, key: str, options: Mapping[str, Any], **parts: Any
-    ) -> httpx.Response:
+    ) -> Response:
         session = self._client._session
         tokens = session.key(self.name, key) if session else None
         route = path("buckets", self.name, kind, key)

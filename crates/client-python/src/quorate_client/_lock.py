@@ -18,9 +18,8 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-import httpx
-
 from ._errors import LockedError, LockLostError, NoResponseError, ProblemError, QuorateError
+from ._http import Response
 from ._requests import Timeout, duration, seconds
 
 if TYPE_CHECKING:
@@ -132,7 +131,7 @@ class LockAcquisition:
             raise NoResponseError(
                 "lock granted too late: half of the lease has elapsed", is_outcome_unknown=True
             )
-        return int(response.headers["Quorate-Fencing-Token"]), Lease(
+        return int(response.headers["quorate-fencing-token"]), Lease(
             USABLE * self._lease_s, sent_at
         )
 
@@ -213,7 +212,7 @@ class LockAcquisition:
             raise
         return True
 
-    async def _send(self, method: str, wait_s: float = 0.0, **params: str) -> httpx.Response:
+    async def _send(self, method: str, wait_s: float = 0.0, **params: str) -> Response:
         options = {"id": self._id, "timeout": self._request_timeout_s, **params}
         return await self._bucket._send(method, "locks", self._key, options, wait_s=wait_s)
 

@@ -51,13 +51,17 @@ class OpIdClock:
     def __init__(self) -> None:
         self.has_seen_response = False
         self._date: RemoteTime | None = None
+        self._date_text = ""
         self._correction: RemoteTime | None = None
 
     def on_response(self, date: str) -> None:
         """`date` is the `Date` header. A proxy may omit it."""
-        with suppress(ValueError, OverflowError):
-            if parts := parsedate_tz(date):
-                self._date = RemoteTime(1_000 * mktime_tz(parts))
+        # It changes only once per second, and parsing it is slow.
+        if date != self._date_text:
+            with suppress(ValueError, OverflowError):
+                if parts := parsedate_tz(date):
+                    self._date = RemoteTime(1_000 * mktime_tz(parts))
+            self._date_text = date
         self.has_seen_response = True
 
     def correct(self, op_id: str, error: QuorateError) -> bool:

@@ -8,11 +8,11 @@ interpreter tracks, and each change of the queue is one atomic list operation.
 
 from __future__ import annotations
 
-import inspect
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from types import CoroutineType
+from typing import Any, Protocol, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -48,13 +48,12 @@ class BlockingWakeup:
 class Ticket:
     """A request's place in the queue."""
 
-    request: Coroutine[Any, Any, Any]
-
-    def __init__(self, wakeup: Wakeup) -> None:
-        self.wakeup = wakeup
+    request: CoroutineType[Any, Any, Any]
+    wakeup: Wakeup | None = None
+    """Set while the request waits for a slot."""
 
     def has_ended(self) -> bool:
-        return inspect.getcoroutinestate(self.request) == inspect.CORO_CLOSED
+        return not self.request.cr_running and self.request.cr_frame is None
 
 
 class RequestQueue:
@@ -68,19 +67,22 @@ class RequestQueue:
 
     async def run(self, send: Callable[[], Awaitable[T]]) -> T:
         """Waits for a slot, and returns the result of `send`."""
-        ticket = Ticket(self._new_wakeup())
+        ticket = Ticket()
         request = self._wait_and_send(ticket, send)
-        ticket.request = request
+        ticket.request = cast("CoroutineType[Any, Any, T]", request)
         try:
             return await request
         finally:
-            # If an exception prevents this, the next request to start or end does it.
+            # If an exception prevents this, the next request to wait or end does it.
             self._advance()
 
     async def _wait_and_send(self, ticket: Ticket, send: Callable[[], Awaitable[T]]) -> T:
         self._tickets.append(ticket)
-        while ticket not in self._advance():
-            await ticket.wakeup.wait()
+        if len(self._tickets) > self._limit:
+            wakeup = ticket.wakeup = self._new_wakeup()
+            while ticket not in self._advance():
+                await wakeup.wait()
+            ticket.wakeup = None
         return await send()
 
     def _advance(self) -> list[Ticket]:
@@ -95,5 +97,6 @@ class RequestQueue:
                 with suppress(ValueError):
                     self._tickets.remove(ticket)
         for ticket in admitted:
-            ticket.wakeup.set()
+            if wakeup := ticket.wakeup:
+                wakeup.set()
         return admitted

@@ -7,18 +7,20 @@ import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import PurePath
 from typing import Any
 
-import httpx
-
 from . import _cluster
+from ._connection import Connection, Timeouts
 from ._errors import NoResponseError, ProblemError, QuorateError, lacks_primary, problem
+from ._http import ConnectError, HttpRequest, Response, TransportError
 from ._nodes import NodeSelector
 from ._op_id import GeneratedId, OpIdClock
 from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
+from ._routes import Verify, find_routes, redact
+from ._values import encode_json
 
 TIMEOUT_DEFAULT_S = 5.0
 # Long enough to tolerate one lost packet.
@@ -46,9 +48,6 @@ TIME_REQUEST = Request("GET", "/healthz", takes_timeout=False)
 PROBE_REQUEST = Request("GET", "/readyz", takes_timeout=False)
 PROBE_TIMEOUT_S = 1.0
 
-# The connection failed before the request was sent.
-NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-
 
 class Sender:
     """Sends requests, with failover, exponential backoff and a retry budget."""
@@ -59,10 +58,12 @@ class Sender:
         urls: Sequence[str],
         token: str | None,
         timeout: Timeout | None,
+        verify: Verify,
     ) -> None:
         self.transport = transport
         self.timeout_s = TIMEOUT_DEFAULT_S if timeout is None else seconds(timeout)
         self._nodes = NodeSelector(urls)
+        self._routes = find_routes(urls, verify)
         self._headers = _authorization(token)
         self._clock = OpIdClock()
         self._retries_left = RETRIES_BURST
@@ -74,7 +75,7 @@ class Sender:
         timeout = options.get("timeout")
         return time.monotonic() + (self.timeout_s if timeout is None else seconds(timeout))
 
-    async def send(self, request: Request) -> httpx.Response:
+    async def send(self, request: Request) -> Response:
         """Sends the request with retries, and returns the response.
 
         After an unknown outcome, only idempotent requests are retried. Raises, in order of
@@ -95,12 +96,12 @@ class Sender:
         """Returns to the first of these nodes that is ready. It runs in the background."""
         for node in nodes:
             deadline = time.monotonic() + PROBE_TIMEOUT_S
-            with suppress(QuorateError, httpx.HTTPError):
+            with suppress(QuorateError):
                 await self._attempt(pool, node, PROBE_REQUEST, deadline, PROBE_TIMEOUT_S)
                 self._nodes.on_ready(node)
                 return
 
-    async def _send(self, pool: Pool, request: Request) -> httpx.Response:
+    async def _send(self, pool: Pool, request: Request) -> Response:
         deadline = self.deadline(request.params)
         self._retries_left = min(self._retries_left + RETRIES_PER_REQUEST, RETRIES_BURST)
         backoff_max = BACKOFF_INITIAL_S
@@ -126,7 +127,7 @@ class Sender:
                 if needs_new_id and time.monotonic() < deadline:
                     continue
                 rejection = error if isinstance(error, ProblemError) else rejection
-                if isinstance(error.__cause__, NOT_SENT):
+                if isinstance(error.__cause__, ConnectError):
                     unreachable.add(node)
                 else:
                     unreachable.discard(node)
@@ -162,19 +163,17 @@ class Sender:
             with suppress(ProblemError):
                 await self._attempt(pool, node, TIME_REQUEST, deadline, attempt_timeout_s)
 
-    def _limits(self, request: Request, left_s: float, attempt_timeout_s: float) -> httpx.Timeout:
+    def _timeouts(self, request: Request, left_s: float, attempt_timeout_s: float) -> Timeouts:
         """The timeouts of an attempt. They are short if another node could take over."""
         limit_s = left_s + request.wait_s + GRACE_PERIOD_S
-        limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
         if self._nodes.count > 1 and self._retries_left >= 1 and attempt_timeout_s < left_s:
-            limits.connect = attempt_timeout_s
-            if request.is_idempotent:
-                limits.read = attempt_timeout_s
-        return limits
+            receive_s = attempt_timeout_s if request.is_idempotent else limit_s
+            return Timeouts(attempt_timeout_s, limit_s, receive_s)
+        return Timeouts(min(left_s, CONNECT_TIMEOUT_S), limit_s, limit_s)
 
     async def _attempt(
         self, pool: Pool, node: int, request: Request, deadline: float, attempt_timeout_s: float
-    ) -> httpx.Response:
+    ) -> Response:
         # The backoff may end after the deadline.
         left_s = max(deadline - time.monotonic(), 0.001)
         url = self._nodes.url(node)
@@ -184,24 +183,22 @@ class Sender:
             params["timeout"] = f"{max(1, int(left_s * 1000))}ms"
         request_id = secrets.token_hex(16)
         headers = {**self._headers, **request.headers, "Quorate-Request-Id": request_id}
+        headers["Accept-Encoding"] = "gzip"
+        content = request.content or b""
+        if request.json is not None:
+            content, headers["Content-Type"] = encode_json(request.json)
         tokens = request.session.tokens() if request.session else []
         if request.session:
             headers["Quorate-Session"] = ",".join(tokens) or "new"
+        http_request = HttpRequest(request.method, request.path, params, headers, content)
+        timeouts = self._timeouts(request, left_s, attempt_timeout_s)
         started = time.monotonic()
         try:
-            response = await pool.send(
-                request.method,
-                url + request.path,
-                params=params,
-                headers=headers,
-                content=request.content,
-                json=request.json,
-                timeout=self._limits(request, left_s, attempt_timeout_s),
-            )
-        except (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError) as failure:
-            is_unknown = request.is_write and not isinstance(failure, NOT_SENT)
-            error = no_response(url, is_unknown, str(failure) or type(failure).__name__)
-            error.is_timeout = isinstance(failure, httpx.TimeoutException)
+            response = await pool.send(self._routes[url], http_request, timeouts)
+        except TransportError as failure:
+            is_unknown = request.is_write and not isinstance(failure, ConnectError)
+            error = no_response(url, is_unknown, str(failure))
+            error.is_timeout = failure.is_timeout
             raise error from failure
         except BaseException:
             if not request.wait_s:
@@ -213,38 +210,37 @@ class Sender:
             mean_s = self._latency_s.get(request.kind, elapsed_s)
             self._latency_s[request.kind] = mean_s + LATENCY_EWMA_WEIGHT * (elapsed_s - mean_s)
         # Only a node sends this header, and a proxy may remove it.
-        if response.headers.get("Quorate-Request-Id", request_id) != request_id:
-            await pool.close()
+        if response.headers.get("quorate-request-id", request_id) != request_id:
+            pool.close()
             reason = "request ID mismatch; check for a caching proxy"
             raise no_response(url, request.is_write, reason)
-        self._clock.on_response(response.headers.get("Date", ""))
+        self._clock.on_response(response.headers.get("date", ""))
         if request.session:
-            request.session.store(tokens, response.headers.get("Quorate-Session"))
+            request.session.store(tokens, response.headers.get("quorate-session"))
         return _raise_for_problem(response, request.is_write)
 
-    async def open_stream(
-        self, connection: AsyncExitStack, request: Request, last_id: str, failures: int
-    ) -> httpx.Response:
-        """Opens a server-sent event stream. Each failure selects the next node.
+    async def connect_for_stream(self, failures: int) -> Connection:
+        """Opens a connection for `open_stream`. Each failure selects the next node.
 
         Streams are long-lived, so they do not count towards the pool's concurrency limit.
         """
-        url = self._nodes.url(self._nodes.current() + failures)
-        http = self.transport.pool().new_http()
-        connection.push_async_callback(http.aclose)
+        route = self._routes[self._nodes.url(self._nodes.current() + failures)]
+        return await self.transport.pool().open(route, CONNECT_TIMEOUT_S)
+
+    async def open_stream(self, connection: Connection, request: Request, last_id: str) -> None:
+        """Requests a server-sent event stream, which the caller then reads from the connection."""
+        route = connection.route
         headers = {**self._headers, "Accept": "text/event-stream", "Last-Event-ID": last_id}
-        limits = httpx.Timeout(STREAM_IDLE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S)
-        parts = {"params": request.params, "headers": headers, "timeout": limits}
-        http_request = http.build_request("GET", url + request.path, **parts)
-        response: httpx.Response = await http.send(http_request, stream=True)
-        connection.push_async_callback(response.aclose)
+        http_request = HttpRequest("GET", request.path, request.params, headers)
+        timeouts = Timeouts(CONNECT_TIMEOUT_S, STREAM_IDLE_TIMEOUT_S, STREAM_IDLE_TIMEOUT_S)
+        response = await connection.send(route.encode(http_request), timeouts)
         if not response.headers.get("content-type", "").startswith("text/event-stream"):
-            await response.aread()
+            response.set_body(await connection.read_body())
             _raise_for_problem(response, is_write=False)
             raise QuorateError(
-                f"no event stream from {_redact(url)}; watches require Quorate 0.2.0 or newer"
+                f"no event stream from {route.node.host_and_port()}; "
+                "watches require Quorate 0.2.0 or newer"
             )
-        return response
 
 
 def resolve_cluster(urls: Sequence[str], token: str | None) -> tuple[list[str], str | None]:
@@ -266,7 +262,7 @@ def _validate_url(url: str) -> str:
             f"node URL must be str, not {type(url).__name__}; use "
             "Client('http://node-1:8080', 'http://node-2:8080')"
         )
-    text = _redact(str(url))
+    text = redact(str(url))
     scheme, _, address = text.rpartition("://")
     if not address or address.startswith(("/", ".", "~")) or address.endswith(".toml"):
         raise ValueError(
@@ -280,13 +276,8 @@ def _validate_url(url: str) -> str:
     return str(url).rstrip("/")
 
 
-def _redact(url: str) -> str:
-    """Removes the user name and password from a URL, which may be invalid."""
-    return re.sub(r"^(\w+://)?.*@", r"\1", url, flags=re.DOTALL)
-
-
 def _authorization(token: str | None) -> dict[str, str]:
-    """The header for a token. Validates it, because `httpx` puts invalid headers into errors."""
+    """The header for a token. Validates it, without quoting it in the error."""
     # A token from a file usually ends with a newline.
     token = (token or "").strip()
     if not re.fullmatch(r"[ -~]*", token):
@@ -296,7 +287,7 @@ def _authorization(token: str | None) -> dict[str, str]:
 
 def no_response(url: str, is_outcome_unknown: bool, reason: str) -> NoResponseError:
     outcome = "outcome unknown" if is_outcome_unknown else "not applied"
-    text = f"no response from {_redact(url)} ({outcome}): {reason}"
+    text = f"no response from {redact(url)} ({outcome}): {reason}"
     return NoResponseError(text, is_outcome_unknown)
 
 
@@ -306,14 +297,15 @@ def _should_retry(error: QuorateError) -> bool:
     return error.is_retryable and not (isinstance(error, ProblemError) and error.status == 429)
 
 
-def _raise_for_problem(response: httpx.Response, is_write: bool) -> httpx.Response:
+def _raise_for_problem(response: Response, is_write: bool) -> Response:
     """Raises an exception for an error response. A missing key is not an error."""
-    if response.status_code <= 300:
+    if response.status <= 300:
         return response
     # A response without a problem document comes from a proxy, or from another server.
-    title = f"{response.status_code} {response.reason_phrase}"
-    document: dict[str, Any] = {"type": "", "title": title, "detail": response.text[:200]}
-    document["status"] = response.status_code
+    title = f"{response.status} {response.reason}"
+    detail = response.content.decode(errors="replace")[:200]
+    document: dict[str, Any] = {"type": "", "title": title, "detail": detail}
+    document["status"] = response.status
     if response.headers.get("content-type", "").startswith("application/problem+json"):
         document |= response.json()
     error = problem(document, is_write)

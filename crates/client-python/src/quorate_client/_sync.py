@@ -5,15 +5,11 @@ from __future__ import annotations
 import copy
 import functools
 import os
-import socket
 import threading
 import time
 import types
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, cast
-
-import httpx
 
 from ._async import (
     AsyncBucket,
@@ -26,11 +22,13 @@ from ._async import (
     BaseClient,
 )
 from ._lock import LEASE_DEFAULT_S, AsyncLock
-from ._pool import REQUESTS_MAX, Pool, http_options
+from ._pool import REQUESTS_MAX, Pool
 from ._queue import BlockingWakeup, RequestQueue
 from ._requests import BucketProperties, Timeout
+from ._routes import Verify
 from ._sending import Sender, resolve_cluster
 from ._session import Session
+from ._streams import BlockingStream
 from ._values import Entry
 from ._watch import AsyncWatch
 
@@ -42,67 +40,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class BlockingBody(httpx.AsyncByteStream):
-    """Adapts a blocking response body for `AsyncWatch`."""
-
-    def __init__(self, response: httpx.Response) -> None:
-        self._chunks = cast(httpx.SyncByteStream, response.stream)
-        self._extensions = response.extensions
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        for chunk in self._chunks:
-            yield chunk
-
-    async def aclose(self) -> None:
-        # Closing a socket does not wake another thread that reads from it, but a shutdown does.
-        with suppress(KeyError, OSError):
-            self._extensions["network_stream"].get_extra_info("socket").shutdown(socket.SHUT_RDWR)
-
-
-class BlockingHttp:
-    """Adapts a blocking `httpx` client for `Pool` and `Sender`."""
-
-    def __init__(self, **options: Any) -> None:
-        self._http = httpx.Client(**options)
-        self.build_request = self._http.build_request
-        _remove_pool_mutexes(self._http, options)
-
-    async def request(self, method: str, url: str, **parts: Any) -> httpx.Response:
-        return self._http.request(method, url, **parts)
-
-    async def send(self, request: httpx.Request, stream: bool) -> httpx.Response:
-        response = self._http.send(request, stream=stream)
-        response.stream = BlockingBody(response)
-        return response
-
-    async def aclose(self) -> None:
-        self._http.close()
-
-
-def _remove_pool_mutexes(http: httpx.Client, options: Mapping[str, Any]) -> None:
-    """Removes the mutexes of the connection pools that `httpx` has created for one client.
-
-    An exception from a signal handler can leave such a mutex locked, and `httpcore` then deadlocks
-    in its own cleanup. No mutex is needed, because one request at a time uses the client. The
-    attributes are private, so they may be missing.
-    """
-    shared = [options.get("transport"), *(options.get("mounts") or {}).values()]
-    for transport in [getattr(http, "_transport", None), *getattr(http, "_mounts", {}).values()]:
-        pool = getattr(transport, "_pool", None)
-        if pool is not None and transport not in shared:
-            pool._optional_thread_lock = nullcontext()
-
-
 class BlockingTransport:
     """Blocks the calling thread, so coroutines complete without suspending."""
 
-    def __init__(self, options: Mapping[str, Any], urls: Sequence[str]) -> None:
-        self._new_http = functools.partial(BlockingHttp, **http_options(options, urls))
-        self._new_http()  # Fail early on invalid options.
+    def __init__(self) -> None:
         self._pool = self._new_pool()
 
     def _new_pool(self) -> Pool:
-        return Pool(self._new_http, RequestQueue(REQUESTS_MAX, BlockingWakeup))
+        return Pool(BlockingStream.connect, RequestQueue(REQUESTS_MAX, BlockingWakeup))
 
     def pool(self) -> Pool:
         if self._pool.process != os.getpid():
@@ -183,7 +128,7 @@ class Client:
         *urls: str,
         token: str | None = None,
         timeout: Timeout | None = None,
-        **http: Any,
+        verify: Verify = True,
     ) -> None:
         """Creates a client that uses a random one of `urls`, and fails over to the others.
 
@@ -192,11 +137,11 @@ class Client:
         file.
 
         `timeout` is the default request timeout including retries, in seconds or as a `timedelta`
-        (default: 5 seconds). `token` is a bearer token. Other arguments go to `httpx`, such as
-        `verify` with an `ssl.SSLContext` for a private CA.
+        (default: 5 seconds). `token` is a bearer token. For a private CA, `verify` takes an
+        `ssl.SSLContext`, or the path of the CA's certificate. `False` accepts any certificate.
         """
         nodes, token = resolve_cluster(urls, token)
-        self._inner = BaseClient(Sender(BlockingTransport(http, nodes), nodes, token, timeout))
+        self._inner = BaseClient(Sender(BlockingTransport(), nodes, token, timeout, verify))
 
     def bucket(self, name: str) -> Bucket:
         """Returns a bucket handle without sending a request."""

@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-import httpx
-
 from ._errors import SiblingsError
+from ._http import Response
 
 META_PREFIX = "quorate-meta-"
 # The syntax of headers (RFC 9110): a value has no control characters or surrounding whitespace.
@@ -137,14 +136,14 @@ class PutResult(str):
     """In a linearizable bucket, a token that increases with each write to the key."""
 
 
-def parse_put(response: httpx.Response) -> PutResult:
+def parse_put(response: Response) -> PutResult:
     """Parses a put response."""
     result = PutResult(response.headers["quorate-context"])
     result.fencing_token = fencing_token(response)
     return result
 
 
-def fencing_token(response: httpx.Response) -> int | None:
+def fencing_token(response: Response) -> int | None:
     """The fencing token of a write. Only linearizable buckets have one."""
     token = response.headers.get("quorate-fencing-token")
     return None if token is None else int(token)
@@ -178,7 +177,7 @@ def decode_json(key: str, value: Value) -> Any:
         ) from error
 
 
-def encode_meta(meta: Mapping[str, str]) -> dict[str, bytes]:
+def encode_meta(meta: Mapping[str, str]) -> dict[str, str]:
     """The headers for metadata. Raises `ValueError` if a header cannot hold an entry."""
     for name, text in meta.items():
         if not HEADER_NAME.fullmatch(META_PREFIX + name) or NOT_IN_HEADER_VALUE.search(text):
@@ -186,14 +185,14 @@ def encode_meta(meta: Mapping[str, str]) -> dict[str, bytes]:
                 f"invalid metadata {name!r}: an HTTP header cannot hold its name or value; "
                 "put it in a batch"
             )
-    return {META_PREFIX + name: text.encode() for name, text in meta.items()}
+    return {META_PREFIX + name: text for name, text in meta.items()}
 
 
-def parse_get(key: str, response: httpx.Response) -> Entry:
+def parse_get(key: str, response: Response) -> Entry:
     """Parses a get response."""
-    if response.status_code == 404:
+    if response.status == 404:
         return Entry(key, [], response.headers["quorate-context"])
-    if response.status_code == 300:
+    if response.status == 300:
         return decode_entry(key, response.json())
     headers = response.headers
     value = Value(
@@ -238,7 +237,7 @@ def _data(sibling: Mapping[str, Any]) -> bytes:
     return base64.b64decode(sibling["value_base64"]) if text is None else text.encode()
 
 
-def parse_crdt(response: httpx.Response) -> CrdtValue | None:
+def parse_crdt(response: Response) -> CrdtValue | None:
     """Parses the CRDT value in a response, if there is one."""
     # A problem document says that the key is absent. It has no value.
     document = response.json() if response.content else {}
@@ -247,7 +246,7 @@ def parse_crdt(response: httpx.Response) -> CrdtValue | None:
     return CrdtValue(document["value"], document["context"], _time(document.get("expires")))
 
 
-def parse_update(response: httpx.Response) -> UpdateResult:
+def parse_update(response: Response) -> UpdateResult:
     """Parses the response to a CRDT update."""
     token, new = fencing_token(response), parse_crdt(response)
     return UpdateResult(token, new.value, new.context, new.expires) if new else UpdateResult(token)

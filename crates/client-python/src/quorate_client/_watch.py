@@ -6,12 +6,11 @@ import json
 import random
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack
 from typing import Generic, TypeVar
 
-import httpx
-
+from ._connection import Connection
 from ._errors import NoResponseError, QuorateError, problem
+from ._http import TransportError
 from ._requests import Request
 from ._sending import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Sender
 from ._values import Entry, absent, decode_entry
@@ -37,7 +36,7 @@ class AsyncWatch(Generic[T]):
         self._last_id = ""
         self._failures = 0
         self._has_started = self._is_closed = False
-        self._connection = AsyncExitStack()
+        self._connection: Connection | None = None
         self._updates: AsyncIterator[tuple[Changes, str]] | None = None
 
     def __aiter__(self) -> AsyncWatch[T]:
@@ -55,12 +54,12 @@ class AsyncWatch(Generic[T]):
                 return self._pending.pop()[0]
             except BaseException as error:
                 self._updates = None
-                await self._connection.aclose()
+                self._disconnect()
                 if self._is_closed and isinstance(error, Exception):
                     break
                 # A wrong URL must not look like a key that never changes.
                 is_late = not self._has_started and time.monotonic() > deadline
-                if isinstance(error, (httpx.TransportError, StopAsyncIteration)):
+                if isinstance(error, (TransportError, StopAsyncIteration)):
                     if is_late:
                         raise NoResponseError(f"failed to start watch: {error!r}", False) from error
                 elif is_late or not (isinstance(error, QuorateError) and error.is_retryable):
@@ -73,10 +72,12 @@ class AsyncWatch(Generic[T]):
     async def _next_changes(self) -> Changes:
         updates = self._updates
         if updates is None:
-            attempt = self._request, self._last_id, self._failures
-            response = await self._sender.open_stream(self._connection, *attempt)
+            connection = self._connection = await self._sender.connect_for_stream(self._failures)
+            if self._is_closed:
+                raise StopAsyncIteration
+            await self._sender.open_stream(connection, self._request, self._last_id)
             updates = self._updates = _updates(
-                response, {key: absent(key) for key in self._entries}
+                connection, {key: absent(key) for key in self._entries}
             )
         while not self._is_closed:
             keys, last_id = await updates.__anext__()
@@ -97,10 +98,14 @@ class AsyncWatch(Generic[T]):
                 self._entries.pop(key, None)
         self._has_started = True
 
+    def _disconnect(self) -> None:
+        if connection := self._connection:
+            connection.abort()
+
     async def close(self) -> None:
         """Closes the watch, and stops any iteration in another thread or task."""
         self._is_closed = True
-        await self._connection.aclose()
+        self._disconnect()
 
     async def __aenter__(self) -> AsyncWatch[T]:
         return self
@@ -109,11 +114,11 @@ class AsyncWatch(Generic[T]):
         await self.close()
 
 
-async def _updates(response: httpx.Response, keys: Changes) -> AsyncIterator[tuple[Changes, str]]:
+async def _updates(connection: Connection, keys: Changes) -> AsyncIterator[tuple[Changes, str]]:
     """Yields `keys` with the initial snapshot, and then each change, with the event ID."""
     is_ready, rest = False, bytearray()
-    # `aiter_lines` would also split at characters that a value may contain, such as U+2028.
-    async for chunk in response.aiter_bytes():
+    # `str.splitlines` would also split at characters that a value may contain, such as U+2028.
+    while chunk := await connection.read_some():
         rest += chunk
         *events, rest = rest.split(b"\n\n") if b"\n" in chunk else [rest]
         for event in events:

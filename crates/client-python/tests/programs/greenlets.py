@@ -1,4 +1,4 @@
-"""Interrupts a client with `gevent.Timeout`. Arguments: a function's name, a URL and a key.
+"""Interrupts a client with `gevent.Timeout`. Arguments: a function's name, and its own.
 
 It runs in its own process, because gevent patches the standard library.
 """
@@ -13,6 +13,7 @@ from typing import Any  # noqa: E402
 
 import gevent  # noqa: E402
 from gevent.event import Event  # noqa: E402
+from interception import hooked  # noqa: E402
 from quorate_client import Client, _pool  # noqa: E402
 
 # The bound of each wait. Most of it is a margin for busy machines.
@@ -43,7 +44,7 @@ def requests(url: str, key: str) -> None:
         for hook in hooks:
             hook(request)
 
-    client = Client(url, timeout=WAIT_MAX_S, event_hooks={"request": [run_hooks]})
+    client = hooked(Client(url, timeout=WAIT_MAX_S), run_hooks)
     bucket = client.bucket("client-test")
     bucket.put(key, "value", w="all")
 
@@ -75,6 +76,20 @@ def lock_waiter(url: str, key: str) -> None:
         with gevent.Timeout(WAIT_MAX_S):
             while locks.get_json(key)["waiters"]:
                 gevent.sleep(0.01)
+
+
+def watch(url: str, key: str, token: str, ca_file: str) -> None:
+    bucket = Client(url, token=token, verify=ca_file, timeout=WAIT_MAX_S).bucket("b")
+    with gevent.Timeout(WAIT_MAX_S), bucket.watch(key) as changes:
+        assert not next(changes)
+        waiter = gevent.spawn(next, changes)
+        gevent.idle()
+        bucket.put(key, "value")
+        assert waiter.get().text() == "value"
+        waiter = gevent.spawn(list, changes)
+        gevent.idle()
+        changes.close()
+        assert waiter.get() == []
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

@@ -15,9 +15,10 @@ from types import FrameType
 
 from quorate_client import Client, _sync
 
-# Most signals arrive while the client waits. The dangerous places are these modules' mutexes.
-MUTEXES = ("threading", "httpcore._synchronization", "quorate_client._queue")
-TARGETS = [MUTEXES, MUTEXES, ("quorate_client",), ("httpcore",), ("httpx", "h11")]
+# Most signals arrive while the client waits. The dangerous places are where threads share state,
+# and where the parser runs.
+SHARED = ("threading", "quorate_client._queue", "quorate_client._pool")
+TARGETS = [SHARED, SHARED, ("quorate_client",), ("quorate_client._http",)]
 
 
 class Interruption(BaseException):
@@ -56,6 +57,7 @@ with ThreadPoolExecutor(1) as threads:
             target = random.choice(TARGETS)
             signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 1e-3), 1e-4)
             assert bucket.get(key).text() == "value"
+            assert target, "the interruption did not reach the caller"
         target = None
         signal.setitimer(signal.ITIMER_REAL, 0)
     done.set()
