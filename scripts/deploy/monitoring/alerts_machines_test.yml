@@ -162,7 +162,7 @@ tests:
             value: 1
 
   # Node a and db3 fail 2 % of their requests, which the traffic of node b must not hide. Node b has
-  # an old layout, and another setting than node b.
+  # an old layout, and another setting than node a.
   - interval: 1m
     input_series:
       - series: quorate_requests_total{instance="db1", node="a", outcome="ok"}
