@@ -4,13 +4,16 @@ Clusters and the Redis client come from the Redis tests, in tests/redis.
 """
 
 import argparse
+import json
 import os
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "tests/redis"))
@@ -76,6 +79,17 @@ def run(*command, env=ENVIRONMENT):
     if result.returncode:
         sys.exit(f"{' '.join(result.args)} failed:\n{result.stderr}")
     return result.stdout
+
+
+def bench(binary: Path, *options: str) -> dict[str, Any]:
+    """Runs `quorate bench` with one load, and returns that run's report."""
+    report: dict[str, Any] = json.loads(run(binary, "bench", "--output=json", *options))["runs"][0]
+    return report
+
+
+def url_option(scheme: str, ports: Iterable[int]) -> str:
+    """Returns the option of `quorate bench` that selects the servers at these local ports."""
+    return "--url=" + ",".join(f"{scheme}://127.0.0.1:{port}" for port in ports)
 
 
 def install(directory, package):

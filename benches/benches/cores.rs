@@ -14,7 +14,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_benches::cluster::{BenchReport, command, start_machines};
+use quorate_benches::cluster::{command, start_machines};
+use quorate_benches::load::BenchReport;
 use quorate_benches::{Distribution, options};
 use quorate_tests::Process;
 

@@ -10,7 +10,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use quorate_benches::cluster::{BenchReport, command, start_machines};
+use quorate_benches::cluster::{command, start_machines};
+use quorate_benches::load::BenchReport;
 use quorate_benches::options;
 use quorate_benches::process::{measure_cores, memory};
 use quorate_tests::{Cluster, run, wait_until};

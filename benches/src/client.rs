@@ -1,37 +1,30 @@
-//! Loads through the Rust client: bulk loading, and the CPU cost of requests in a closed loop.
+//! Prepares the data of a benchmark, through the Rust client.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Bucket, Client, ClientConfig, Context, Quorum};
+use quorate_client::{Bucket, Client, ClientConfig, Quorum};
 use quorate_tests::Cluster;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-use crate::process::{average_us, cpu_time, own_cpu_time};
-
-const REQUESTS_IN_FLIGHT: usize = 64;
+/// The largest batch that nodes accept.
+pub const BATCH_KEYS_MAX: usize = 1_000;
+/// These two define the keys of `quorate bench`, as in its `workload.rs`.
+const KEY_GROUPS: u64 = 4096;
+const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 const BATCHES_IN_FLIGHT: usize = 4;
 /// A node may stall writes until its compactions have caught up.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(120);
 const BATCH_ATTEMPTS: u32 = 30;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns a single-threaded runtime, because clients share the cores with the servers.
-pub fn runtime() -> Runtime {
-    Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
-}
-
 /// Connects a client, and runs `requests` with it.
 pub fn with_client<T>(cluster: &Cluster, requests: impl AsyncFnOnce(Client) -> T) -> T {
-    runtime().block_on(async {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime").block_on(async {
         let config = ClientConfig::load(cluster.client_config()).expect("init wrote it");
         let client = Client::connect(config).await.expect("the nodes are ready");
         requests(client).await
@@ -49,8 +42,8 @@ pub fn with_bucket<T>(cluster: &Cluster, name: &str, requests: impl AsyncFnOnce(
 /// Puts to the keys of one group, with random values that do not compress.
 #[derive(Debug)]
 pub struct Batch {
-    /// The key and the causal context of each put.
-    pub puts: Vec<(String, Option<Context>)>,
+    /// The keys.
+    pub keys: Vec<String>,
     /// The size of each value.
     pub value_bytes: usize,
     /// The random seed of the values.
@@ -58,21 +51,20 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Writes the batch with retries, and returns the new contexts. It waits for all replicas, so
-    /// that none falls behind.
-    pub async fn store(self, bucket: Bucket) -> Vec<Option<Context>> {
-        let mut values = vec![0; self.puts.len() * self.value_bytes];
+    /// Writes the batch with retries. It waits for all replicas, so that none falls behind.
+    pub async fn store(self, bucket: Bucket) {
+        let mut values = vec![0; self.keys.len() * self.value_bytes];
         ChaCha8Rng::seed_from_u64(self.seed).fill_bytes(&mut values);
         let values = Bytes::from(values);
         for _ in 0..BATCH_ATTEMPTS {
             let mut batch = bucket.batch();
             let mut remaining = values.clone();
-            for (key, context) in &self.puts {
+            for key in &self.keys {
                 let put = bucket.put(key, remaining.split_to(self.value_bytes));
-                batch = batch.write(put.context(context.clone()));
+                batch = batch.write(put);
             }
             match batch.w(Quorum::All).timeout(BATCH_TIMEOUT).await {
-                Ok(contexts) => return contexts,
+                Ok(_) => return,
                 Err(error) => eprintln!("  retrying a batch: {error}"),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -81,8 +73,30 @@ impl Batch {
     }
 }
 
-/// Stores the batches, a few at a time. Progress goes to standard error.
-pub async fn bulk_load(bucket: Bucket, batches: impl Iterator<Item = Batch>) {
+/// Returns batches with the working set of `quorate bench --keys KEYS --size VALUE_BYTES`. They
+/// store it much faster than that command's preload.
+pub fn working_set(keys: u64, value_bytes: usize) -> impl Iterator<Item = Batch> {
+    // Numbers with the same remainder have the same group.
+    (0..KEY_GROUPS).flat_map(move |first| {
+        let numbers: Vec<u64> = (first..keys).step_by(KEY_GROUPS as usize).collect();
+        let batches = numbers.chunks(BATCH_KEYS_MAX).map(|numbers| Batch {
+            keys: numbers.iter().copied().map(key_name).collect(),
+            value_bytes,
+            seed: numbers[0],
+        });
+        batches.collect::<Vec<_>>()
+    })
+}
+
+fn key_name(number: u64) -> String {
+    let scattered = number.wrapping_mul(SCATTER);
+    let group = scattered % KEY_GROUPS;
+    format!("key-{group:03x}/{:013x}", scattered / KEY_GROUPS)
+}
+
+/// Stores the batches, a few at a time, and returns the number of keys. Progress goes to standard
+/// error.
+pub async fn bulk_load(bucket: Bucket, batches: impl Iterator<Item = Batch>) -> usize {
     let began = Instant::now();
     let mut last_progress = began;
     let mut keys = 0;
@@ -96,51 +110,9 @@ pub async fn bulk_load(bucket: Bucket, batches: impl Iterator<Item = Batch>) {
             last_progress = Instant::now();
             eprintln!("  loading, {} s: {keys} keys", began.elapsed().as_secs());
         }
-        keys += batch.puts.len();
+        keys += batch.keys.len();
         in_flight.spawn(batch.store(bucket.clone()));
     }
     in_flight.join_all().await;
-}
-
-/// The average cost per request.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestCost {
-    /// The number of requests per second.
-    pub rate: f64,
-    /// The CPU time of all servers.
-    pub servers_us: f64,
-    /// The CPU time of this process.
-    pub client_us: f64,
-}
-
-/// Keeps 64 requests in flight for `duration`, and measures the CPU time of the processes
-/// `servers`.
-pub async fn measure_cost<R, F>(servers: &[u32], duration: Duration, request: R) -> RequestCost
-where
-    R: Fn() -> F + Send + Sync + 'static,
-    F: Future<Output = ()> + Send,
-{
-    let request = Arc::new(request);
-    let completed = Arc::new(AtomicU64::new(0));
-    let servers_before = cpu_time(servers);
-    let client_before = own_cpu_time();
-    let began = Instant::now();
-    let mut workers = JoinSet::new();
-    for _ in 0..REQUESTS_IN_FLIGHT {
-        let request = request.clone();
-        let completed = completed.clone();
-        workers.spawn(async move {
-            while began.elapsed() < duration {
-                request().await;
-                completed.fetch_add(1, Ordering::Relaxed);
-            }
-        });
-    }
-    workers.join_all().await;
-    let completed = completed.load(Ordering::Relaxed) as f64;
-    RequestCost {
-        rate: completed / began.elapsed().as_secs_f64(),
-        servers_us: average_us(cpu_time(servers) - servers_before, completed),
-        client_us: average_us(own_cpu_time() - client_before, completed),
-    }
+    keys
 }

@@ -3,7 +3,6 @@
 use std::process::Command;
 
 use quorate_tests::{Cluster, quorate_command};
-use serde_json::Value as Json;
 
 /// Creates a cluster with one process per machine, and starts the processes without waiting for
 /// them. `configure` gets each server command, and returns the command to run. Also returns the
@@ -35,31 +34,4 @@ pub fn command(cluster: &Cluster, arguments: &str) -> Command {
     let mut command = cluster.command(&arguments);
     command.current_dir(cluster.dir());
     command
-}
-
-/// The totals of one run of `quorate bench`. A figure is `NaN` if the report lacks it.
-#[derive(Clone, Copy, Debug)]
-pub struct BenchReport {
-    /// Successful requests per second.
-    pub per_second: f64,
-    /// The number of failed requests.
-    pub failed: f64,
-    /// The median latency.
-    pub p50_ms: f64,
-    /// The 99th percentile latency.
-    pub p99_ms: f64,
-}
-
-impl BenchReport {
-    /// Parses the first run in the output of `quorate bench -o json`.
-    pub fn parse(output: &str) -> BenchReport {
-        let report: Json = serde_json::from_str(output).expect("a JSON report");
-        let total = &report["runs"][0]["total"];
-        BenchReport {
-            per_second: total["per_second"].as_f64().unwrap_or(f64::NAN),
-            failed: total["failed"].as_f64().unwrap_or(f64::NAN),
-            p50_ms: total["latency_ms"]["p50"].as_f64().unwrap_or(f64::NAN),
-            p99_ms: total["latency_ms"]["p99"].as_f64().unwrap_or(f64::NAN),
-        }
-    }
 }

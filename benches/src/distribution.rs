@@ -30,11 +30,6 @@ impl Distribution {
         self.percentile(100.0)
     }
 
-    /// Returns the number of values.
-    pub fn count(&self) -> usize {
-        self.0.len()
-    }
-
     /// Returns the percentage of the values that exceed `limit`.
     pub fn percent_above(&self, limit: f64) -> f64 {
         let above = self.0.iter().filter(|value| **value > limit).count();

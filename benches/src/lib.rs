@@ -1,14 +1,12 @@
-//! The harness of the Rust benchmarks in `benches/benches`, and of the load generator in
-//! `benches/compare`. `benches/README.md` lists the programs.
+//! The harness of the Rust benchmarks in `benches/benches`. `benches/README.md` lists the programs.
 //!
 //! The benchmarks report CPU time where they can, because other processes on the machine affect it
 //! much less than latency and throughput. Every function panics if a measurement fails.
 
-#[cfg(feature = "cluster")]
 pub mod client;
-#[cfg(feature = "cluster")]
 pub mod cluster;
 mod distribution;
+pub mod load;
 pub mod options;
 pub mod process;
 mod table;

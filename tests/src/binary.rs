@@ -18,24 +18,28 @@ use crate::open::OPEN_SETTINGS;
 /// If the binary does not exist.
 pub fn quorate() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| {
-        if let Some(other) = std::env::var_os("BENCH_BINARY") {
-            return other.into();
-        }
-        let own = std::env::current_exe().expect("the path of this test");
-        // Tests run from below target/debug/build, and examples from target/debug/examples. So
-        // the profile's directory is the nearest one that contains `build`.
-        let profile = own
-            .ancestors()
-            .find(|dir| dir.join("build").is_dir())
-            .expect("the directory of the build profile");
-        let binary = profile.join("quorate");
-        assert!(
-            binary.exists(),
-            "{binary:?} not found; build it with `cargo build` in this profile"
-        );
-        binary
-    })
+    BINARY.get_or_init(|| std::env::var_os("BENCH_BINARY").map_or_else(built_quorate, From::from))
+}
+
+/// Like [`quorate`], but ignores `BENCH_BINARY`.
+///
+/// # Panics
+/// If the binary does not exist.
+#[must_use]
+pub fn built_quorate() -> PathBuf {
+    let own = std::env::current_exe().expect("the path of this test");
+    // Tests run from below target/debug/build, and examples from target/debug/examples. So
+    // the profile's directory is the nearest one that contains `build`.
+    let profile = own
+        .ancestors()
+        .find(|dir| dir.join("build").is_dir())
+        .expect("the directory of the build profile");
+    let binary = profile.join("quorate");
+    assert!(
+        binary.exists(),
+        "{binary:?} not found; build it with `cargo build` in this profile"
+    );
+    binary
 }
 
 /// Returns a command for the binary under test. It ignores the caller's environment variables that

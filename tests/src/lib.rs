@@ -22,7 +22,7 @@ mod process;
 mod redis;
 pub mod release;
 
-pub use binary::{CommandOutput, quorate, quorate_command, run};
+pub use binary::{CommandOutput, built_quorate, quorate, quorate_command, run};
 pub use cluster::Cluster;
 pub use first_level::set_first_feature_level;
 pub use open::{OPEN_SETTINGS, remove_first_token, without_open_settings};

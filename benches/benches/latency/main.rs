@@ -35,7 +35,7 @@
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
-//! | `BENCH_BINARY` | the release build | the `quorate` binary |
+//! | `BENCH_BINARY` | the release build | the servers' binary |
 //! | `BENCH_KEYS` | 300,000 | the number of keys |
 //! | `BENCH_RUNS` | 3 | the runs of each row; the table shows their median |
 //! | `BENCH_SECONDS` | none | replaces the times above, except for the 10 s |
@@ -50,13 +50,11 @@
 mod load;
 mod nodes;
 mod plot;
-mod pool;
 mod report;
 mod rows;
 mod samples;
 
 use quorate_benches::options;
-use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::nodes::{BenchCluster, ClusterSetup};
 use crate::report::{Report, RunResult};
@@ -148,9 +146,6 @@ fn main() {
     for name in &wanted {
         assert!(ROWS.iter().any(|row| row.0 == name), "no row {name}");
     }
-    let mut files = getrlimit(Resource::Nofile);
-    files.current = files.maximum;
-    setrlimit(Resource::Nofile, files).expect("a process may raise its soft limit");
     tempfile::env::override_temp_dir(&nodes::real_disk().unwrap_or("/dev/shm".into()))
         .expect("it is set only once");
 

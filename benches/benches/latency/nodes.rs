@@ -1,29 +1,28 @@
 //! The server processes and their data.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_benches::client::{Batch, bulk_load, with_bucket, with_client};
+use quorate_benches::client::{bulk_load, with_bucket, with_client, working_set};
 use quorate_benches::cluster::command;
+use quorate_benches::load::url_option;
 use quorate_benches::options::{self, seconds};
 use quorate_benches::process::{IDLE_CORES, cpu_time, measure_cores};
 use quorate_client::Kind;
 use quorate_tests::network::{self, Network};
 use quorate_tests::{Cluster, CommandOutput, RedisClient, disk, free_address, run, wait_until};
 
-use crate::load::Tenant;
 use crate::{keys, runs};
 
-pub(crate) const BUCKET: &str = "b";
+/// The default bucket of `quorate bench`.
+pub(crate) const BUCKET: &str = "bench";
 /// The bucket and the key of the large set. Redis clients have a set with the same key.
 pub(crate) const SETS: &str = "sets";
 pub(crate) const LARGE_SET: &str = "large";
 const LARGE_SET_MEMBERS: usize = 8_000;
-pub(crate) const VALUE_BYTES: usize = 1024;
-/// The keys of a group, which one batch stores. Larger groups would fill the partitions unevenly.
-const GROUP: u64 = 100;
+const VALUE_BYTES: usize = 1024;
 /// The place of the subject among the members.
 const SUBJECT: usize = 2;
 /// Garbage collection or a scrub may keep the nodes busy for longer than this.
@@ -46,16 +45,13 @@ pub(crate) struct BenchCluster {
     pub(crate) network: Option<Network>,
     setup: ClusterSetup,
     members: Vec<u16>,
-    tenants: Vec<Tenant>,
+    /// The token of the credential `main`. Each credential also has a file `NAME.token`.
+    token: String,
     redis_addresses: BTreeMap<u16, String>,
 }
 
 pub(crate) fn real_disk() -> Option<PathBuf> {
     options::path("BENCH_DISK")
-}
-
-pub(crate) fn key(number: u64) -> String {
-    format!("{:08x}/{:02}", number / GROUP, number % GROUP)
 }
 
 impl BenchCluster {
@@ -71,24 +67,23 @@ impl BenchCluster {
             network,
             setup,
             members,
-            tenants: Vec::new(),
+            token: String::new(),
             redis_addresses: BTreeMap::new(),
         };
         (1..=count).for_each(|node| nodes.start_node(node));
         nodes.cluster.await_all();
-        for (host, name) in [(1, "main"), (2, "modest")] {
-            let created = nodes.run(&format!("access create {name} --role write,metrics"));
-            let token = created.text().trim().to_owned();
-            let source = Ipv4Addr::new(127, 0, 0, host);
-            nodes.tenants.push(Tenant {
-                name,
-                token,
-                source,
-            });
-        }
+        nodes.token = nodes.create_credential("main");
+        nodes.create_credential("modest");
         nodes.run("bucket create redis-0 --kind redis");
         nodes.fill(BUCKET, if is_faulty { 0 } else { keys() });
         nodes
+    }
+
+    fn create_credential(&self, name: &str) -> String {
+        let created = self.run(&format!("access create {name} --role write,metrics"));
+        let file = self.cluster.dir().join(format!("{name}.token"));
+        fs::write(file, created.text()).expect("a writable directory");
+        created.text().trim().to_owned()
     }
 
     pub(crate) fn is_reusable_for(&self, setup: ClusterSetup) -> bool {
@@ -130,7 +125,7 @@ impl BenchCluster {
     pub(crate) fn stage_replacement(&mut self) {
         let old = self.subject();
         let new = self.subject() + 1;
-        std::fs::remove_dir_all(self.cluster.data_dir(old)).expect("the node had data");
+        fs::remove_dir_all(self.cluster.data_dir(old)).expect("the node had data");
         let _ = self.cluster.enroll_as(new, &[]);
         self.members[SUBJECT] = new;
         self.start_node(new);
@@ -144,28 +139,27 @@ impl BenchCluster {
         &self.members
     }
 
-    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        let address = |node: &u16| self.cluster.address(*node).parse().expect("an address");
-        self.members.iter().map(address).collect()
+    /// The options of `quorate bench` for HTTP requests to all members, with this credential.
+    pub(crate) fn http(&self, credential: &str) -> String {
+        let addresses = self.members.iter().map(|node| self.cluster.address(*node));
+        client_options("http", addresses, credential)
     }
 
-    pub(crate) fn redis_addresses(&self) -> Vec<SocketAddr> {
-        let address = |node| self.redis_addresses[node].parse().expect("an address");
-        self.members.iter().map(address).collect()
+    pub(crate) fn http_without_subject(&self) -> String {
+        let others = self.members.iter().filter(|node| **node != self.subject());
+        client_options(
+            "http",
+            others.map(|node| self.cluster.address(*node)),
+            "main",
+        )
     }
 
-    pub(crate) fn addresses_without_subject(&self) -> Vec<SocketAddr> {
-        let mut addresses = self.addresses();
-        addresses.remove(SUBJECT);
-        addresses
-    }
-
-    pub(crate) fn main_tenant(&self) -> Tenant {
-        self.tenants[0].clone()
-    }
-
-    pub(crate) fn modest_tenant(&self) -> Tenant {
-        self.tenants[1].clone()
+    pub(crate) fn redis(&self, credential: &str) -> String {
+        let addresses = self
+            .members
+            .iter()
+            .map(|node| self.redis_addresses[node].clone());
+        client_options("redis", addresses, credential)
     }
 
     /// Runs a command of `quorate` in the cluster's directory. It must succeed.
@@ -182,7 +176,7 @@ impl BenchCluster {
 
     /// The value of a metric on each member.
     pub(crate) fn metric(&self, name: &str) -> Vec<i64> {
-        let token = Some(self.tenants[0].token.as_str());
+        let token = Some(self.token.as_str());
         let values = self
             .members
             .iter()
@@ -230,7 +224,7 @@ impl BenchCluster {
             set.add_all(&members).await.expect("the set is stored");
         });
         let mut redis = RedisClient::connect(&self.redis_addresses[&1]);
-        assert_eq!(redis.call(&["AUTH", &self.tenants[0].token]), "+OK");
+        assert_eq!(redis.call(&["AUTH", &self.token]), "+OK");
         for some in members.chunks(1_000) {
             let added = redis.call(&[&["SADD".to_owned(), LARGE_SET.to_owned()], some].concat());
             assert!(added.starts_with(':'), "{added}");
@@ -240,19 +234,24 @@ impl BenchCluster {
     /// Creates a bucket, and stores random values on all replicas.
     pub(crate) fn fill(&self, bucket: &str, keys: u64) {
         let began = Instant::now();
-        let batches = (0..keys.div_ceil(GROUP)).map(group_batch);
         with_bucket(&self.cluster, bucket, async |bucket| {
-            bulk_load(bucket, batches).await;
+            bulk_load(bucket, working_set(keys, VALUE_BYTES)).await;
         });
         eprintln!("  stored {keys} keys in {:.1?}", began.elapsed());
     }
 }
 
-fn group_batch(group: u64) -> Batch {
-    let numbers = group * GROUP..(group + 1) * GROUP;
-    Batch {
-        puts: numbers.map(|number| (key(number), None)).collect(),
-        value_bytes: VALUE_BYTES,
-        seed: group,
-    }
+fn client_options(
+    scheme: &str,
+    addresses: impl Iterator<Item = String>,
+    credential: &str,
+) -> String {
+    let urls = url_option(scheme, addresses);
+    // The nodes' limits per address must not couple the two credentials.
+    let bind = if credential == "main" {
+        ""
+    } else {
+        " --bind 127.0.0.2"
+    };
+    format!("{urls} --token-file {credential}.token{bind}")
 }

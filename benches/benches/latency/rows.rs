@@ -1,12 +1,11 @@
 //! The measurement of each row.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use quorate_benches::options::{self, seconds};
-use quorate_benches::process::{average_us, own_cpu_time};
+use quorate_benches::process::average_us;
 use quorate_ring::DEFAULT_PARTITIONS;
 use quorate_tests::network::Link;
 use quorate_tests::wait_until;
@@ -14,8 +13,8 @@ use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::keys;
-use crate::load::{LoadHandle, LoadMode, OperationMix};
-use crate::nodes::{BUCKET, BenchCluster};
+use crate::load::LoadHandle;
+use crate::nodes::{BUCKET, BenchCluster, LARGE_SET, SETS};
 use crate::report::RunResult;
 use crate::report::Threshold::{AtLeast, AtMost};
 use crate::samples::Summary;
@@ -25,25 +24,40 @@ const SECOND: Duration = Duration::from_secs(1);
 const MARGIN: Duration = Duration::from_secs(3);
 /// Only background work that starves takes this long.
 const WORK_MAX: Duration = Duration::from_secs(1_800);
-const PEAK_IN_FLIGHT: usize = 256;
+const PEAK: &str = "--mix put --in-flight 256";
 /// The load of the second credential.
-const MODEST: LoadMode = LoadMode::Open(50.0);
+const MODEST: &str = "--mix 1:1 --rate 50";
+/// Enough for the nodes to shed load before requests queue in the generator. By default, a node
+/// accepts 2,048 connections from one address, including those of the base load.
+const OVERLOAD_IN_FLIGHT_MAX: usize = 4_800;
 /// The time that the cluster gets to detect a fault.
 const DETECTION: Duration = Duration::from_secs(10);
 
+/// Returns the options for a load on the stored keys. `client` selects nodes and a credential.
+fn on_stored_keys(client: &str, load: &str) -> String {
+    format!(
+        "{client} --keys {} --preload 0 --write blind {load}",
+        keys()
+    )
+}
+
 /// Starts a load on all nodes, and warms it up.
-fn start(nodes: &BenchCluster, mix: OperationMix, pace: LoadMode) -> LoadHandle {
-    let load = LoadHandle::start(nodes.main_tenant(), nodes.addresses(), mix, pace);
+fn start(nodes: &BenchCluster, load: &str) -> LoadHandle {
+    let load = LoadHandle::start(&nodes.cluster, &on_stored_keys(&nodes.http("main"), load));
     sleep(MARGIN);
     load
 }
 
+fn overwrites(rate: f64) -> String {
+    format!("--mix put --rate {rate:.0}")
+}
+
+fn calm_load() -> String {
+    format!("--mix 1:1 --rate {}", options::number("BENCH_RATE", 1_500))
+}
+
 fn start_calm(nodes: &BenchCluster) -> LoadHandle {
-    start(
-        nodes,
-        OperationMix::HalfGets,
-        LoadMode::Open(options::number("BENCH_RATE", 1_500) as f64),
-    )
+    start(nodes, &calm_load())
 }
 
 /// Measures a load for this time. `first` adds the first figures, and gets the time when the
@@ -56,10 +70,10 @@ fn steady(
 ) -> RunResult {
     let began = Instant::now();
     let servers = nodes.cpu_time();
-    let own = own_cpu_time();
+    let generator = load.cpu_time();
     sleep(time);
     let servers = nodes.cpu_time() - servers;
-    let own = own_cpu_time() - own;
+    let generator = load.cpu_time() - generator;
     let mut run = RunResult::new(load.finish());
     first(&mut run, began);
     let all = run.samples().due_in(began..began + time);
@@ -71,7 +85,7 @@ fn steady(
     );
     run.add(
         "CPU per request of the generator, µs",
-        average_us(own, all.served()),
+        average_us(generator, all.served()),
     );
     run
 }
@@ -83,11 +97,7 @@ fn add_latency(run: &mut RunResult, summary: &Summary) {
 }
 
 pub(crate) fn peak(nodes: &mut BenchCluster, _: f64) -> RunResult {
-    let load = start(
-        nodes,
-        OperationMix::Overwrites,
-        LoadMode::Closed(PEAK_IN_FLIGHT),
-    );
+    let load = start(nodes, PEAK);
     let time = seconds(20);
     steady(nodes, load, time, |run, began| {
         run.add("puts a second", run.samples().goodput(began..began + time));
@@ -100,11 +110,7 @@ pub(crate) fn calm(nodes: &mut BenchCluster, _: f64) -> RunResult {
 }
 
 pub(crate) fn later_peak(nodes: &mut BenchCluster, first: f64) -> RunResult {
-    let load = start(
-        nodes,
-        OperationMix::Overwrites,
-        LoadMode::Closed(PEAK_IN_FLIGHT),
-    );
+    let load = start(nodes, PEAK);
     let time = seconds(20);
     steady(nodes, load, time, |run, began| {
         let percent = 100.0 * run.samples().goodput(began..began + time) / first;
@@ -120,7 +126,7 @@ pub(crate) fn new_peak(nodes: &mut BenchCluster, first: f64) -> RunResult {
 
 pub(crate) fn sustained(nodes: &mut BenchCluster, peak: f64) -> RunResult {
     let minutes = options::number("BENCH_MINUTES", 30) as u32;
-    let load = start(nodes, OperationMix::Overwrites, LoadMode::Open(peak / 2.0));
+    let load = start(nodes, &overwrites(peak / 2.0));
     let began = Instant::now();
     let cpu_before = nodes.cpu_time();
     let interval = seconds(60);
@@ -152,30 +158,26 @@ pub(crate) fn sustained(nodes: &mut BenchCluster, peak: f64) -> RunResult {
 }
 
 pub(crate) fn large_set(nodes: &mut BenchCluster, _: f64) -> RunResult {
-    beside_readers(
-        nodes,
-        nodes.addresses(),
-        [OperationMix::LargeSet, OperationMix::HalfGets],
-    )
+    let read = format!("GET /v1/buckets/{SETS}/crdt/{LARGE_SET}");
+    let modest = on_stored_keys(&nodes.http("modest"), MODEST);
+    beside_readers(nodes, &nodes.http("main"), &read, &modest)
 }
 
 pub(crate) fn redis_large_set(nodes: &mut BenchCluster, _: f64) -> RunResult {
-    let mixes = [OperationMix::RedisLargeSet, OperationMix::RedisHalfGets];
-    beside_readers(nodes, nodes.redis_addresses(), mixes)
+    let read = format!("SMEMBERS {LARGE_SET}");
+    let client = nodes.redis("modest");
+    let modest = format!("{client} --keys 500 --size 5 --write blind {MODEST}");
+    beside_readers(nodes, &nodes.redis("main"), &read, &modest)
 }
 
-/// Measures the second credential from the moment at which the readers of the large set begin.
-fn beside_readers(
-    nodes: &BenchCluster,
-    addresses: Vec<SocketAddr>,
-    mixes: [OperationMix; 2],
-) -> RunResult {
+/// Measures the load `modest` from the moment at which `client` begins to read the large set.
+fn beside_readers(nodes: &BenchCluster, client: &str, read: &str, modest: &str) -> RunResult {
     nodes.store_large_sets();
-    let [heavy, light] = mixes;
-    let mut modest = LoadHandle::start(nodes.modest_tenant(), addresses.clone(), light, MODEST);
+    let mut modest = LoadHandle::start(&nodes.cluster, modest);
     sleep(MARGIN);
     let began = modest.mark("readers");
-    let readers = LoadHandle::start(nodes.main_tenant(), addresses, heavy, LoadMode::Closed(300));
+    let readers = format!("{client} --in-flight 300 -- {read}");
+    let readers = LoadHandle::start(&nodes.cluster, &readers);
     sleep(seconds(30));
     let time = began..modest.mark("end");
     let reads = readers.finish().samples.goodput(time.clone());
@@ -197,10 +199,10 @@ fn during(
     mut load: LoadHandle,
     calm_p99: f64,
     event: &'static str,
-    work: impl FnOnce(&LoadHandle),
+    work: impl FnOnce(&mut LoadHandle),
 ) -> RunResult {
     let began = load.mark(event);
-    work(&load);
+    work(&mut load);
     let ended = load.mark("done");
     sleep(MARGIN);
     let mut run = RunResult::new(load.finish());
@@ -281,7 +283,8 @@ pub(crate) fn drop_bucket(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult 
 /// Starts the calm load, drains the subject, and stops it.
 fn start_calm_and_stop_subject(nodes: &mut BenchCluster) -> LoadHandle {
     let mut load = start_calm(nodes);
-    load.route_to(nodes.addresses_without_subject());
+    let others = on_stored_keys(&nodes.http_without_subject(), &calm_load());
+    load.replace(&nodes.cluster, &others);
     sleep(SECOND);
     load.mark("node stops");
     nodes.cluster.stop_node(nodes.subject(), WORK_MAX);
@@ -294,7 +297,8 @@ pub(crate) fn node_returns(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult
     during(load, calm_p99, "node returns", |load| {
         nodes.start_node(nodes.subject());
         nodes.cluster.await_node(nodes.subject());
-        load.route_to(nodes.addresses());
+        let all = on_stored_keys(&nodes.http("main"), &calm_load());
+        load.replace(&nodes.cluster, &all);
         // The node has caught up when it has completed an exchange with each other replica.
         let name = format!("node-{}", nodes.subject());
         await_work(|| {
@@ -318,20 +322,18 @@ pub(crate) fn replacement(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult 
 }
 
 pub(crate) fn overload(nodes: &mut BenchCluster, peak: f64) -> RunResult {
-    let modest = LoadHandle::start(
-        nodes.modest_tenant(),
-        nodes.addresses(),
-        OperationMix::HalfGets,
-        MODEST,
-    );
-    let mut load = start(nodes, OperationMix::Overwrites, LoadMode::Open(peak / 2.0));
+    let modest = on_stored_keys(&nodes.http("modest"), MODEST);
+    let modest = LoadHandle::start(&nodes.cluster, &modest);
+    let mut load = start(nodes, &overwrites(peak / 2.0));
     let warm = Instant::now();
     sleep(2 * MARGIN);
     let began = load.mark("twice the peak");
-    load.set_rate(2.0 * peak);
+    let excess = on_stored_keys(&nodes.http("main"), &overwrites(1.5 * peak));
+    let excess = format!("{excess} --in-flight-max {OVERLOAD_IN_FLIGHT_MAX}");
+    load.add(&nodes.cluster, &excess);
     sleep(seconds(60));
     let ended = load.mark("end");
-    load.set_rate(peak / 2.0);
+    load.stop_last();
     let level0_files = nodes.most_level0_files();
     eprintln!("  status: {}", nodes.status().json()["warnings"]);
     sleep(5 * MARGIN);
@@ -381,13 +383,10 @@ fn faulty(
     failed_max: Option<f64>,
     mut inject: impl FnMut(&mut BenchCluster),
 ) -> RunResult {
-    let others = nodes.addresses_without_subject();
-    let mut load = LoadHandle::start(
-        nodes.main_tenant(),
-        others,
-        OperationMix::HalfConditional,
-        LoadMode::Open(100.0),
-    );
+    let others = nodes.http_without_subject();
+    let puts = |kind| format!("{others} --mix put --size 4096 --rate 50 --write {kind}");
+    let mut load = LoadHandle::start(&nodes.cluster, &puts("new"));
+    load.add(&nodes.cluster, &puts("if-absent"));
     sleep(2 * MARGIN);
     let began = load.mark("fault") + DETECTION;
     let ended = began + seconds(30);

@@ -1,27 +1,18 @@
 //! The outcomes of requests, and their percentiles.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::io::ErrorKind;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use quorate_benches::Distribution;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Failure {
-    Status(u16),
-    Io(ErrorKind),
-    /// The request was not sent, because all connections were busy.
-    NoConnection,
-}
 
 /// One request.
 pub(crate) struct Sample {
     pub(crate) due: Instant,
     pub(crate) ms: f32,
     pub(crate) is_put: bool,
-    pub(crate) failure: Option<Failure>,
+    pub(crate) is_served: bool,
+    pub(crate) is_rejected: bool,
 }
 
 /// At least one request, in the order in which they were due.
@@ -55,7 +46,7 @@ impl Samples {
 
     /// The successful responses per second in this time.
     pub(crate) fn goodput(&self, time: Range<Instant>) -> f64 {
-        let served = self.0.iter().filter(|sample| sample.failure.is_none());
+        let served = self.0.iter().filter(|sample| sample.is_served);
         let ends = served.map(|sample| sample.due + Duration::from_secs_f32(sample.ms / 1e3));
         ends.filter(|end| time.contains(end)).count() as f64 / (time.end - time.start).as_secs_f64()
     }
@@ -63,30 +54,24 @@ impl Samples {
 
 /// The counts of some requests, and the latencies of the successful puts among them.
 pub(crate) struct Summary {
-    served: u64,
+    served: usize,
+    failed: usize,
+    rejected: usize,
     puts_ms: Distribution,
-    failures: BTreeMap<Failure, u64>,
 }
 
 impl Summary {
-    pub(crate) fn of(samples: &[Sample]) -> Summary {
-        let mut served = 0;
-        let mut puts_ms = Vec::new();
-        let mut failures = BTreeMap::new();
-        for sample in samples {
-            if let Some(failure) = sample.failure {
-                *failures.entry(failure).or_default() += 1;
-                continue;
-            }
-            served += 1;
-            if sample.is_put {
-                puts_ms.push(f64::from(sample.ms));
-            }
-        }
+    fn of(samples: &[Sample]) -> Summary {
+        let served = samples.iter().filter(|sample| sample.is_served).count();
         Summary {
             served,
-            puts_ms: puts_ms.into_iter().collect(),
-            failures,
+            failed: samples.len() - served,
+            rejected: samples.iter().filter(|sample| sample.is_rejected).count(),
+            puts_ms: samples
+                .iter()
+                .filter(|sample| sample.is_served && sample.is_put)
+                .map(|sample| f64::from(sample.ms))
+                .collect(),
         }
     }
 
@@ -95,13 +80,12 @@ impl Summary {
     }
 
     pub(crate) fn failed(&self) -> f64 {
-        self.failures.values().sum::<u64>() as f64
+        self.failed as f64
     }
 
-    /// The requests that the nodes have rejected before they began.
+    /// The failed requests that the nodes have rejected before they began.
     pub(crate) fn rejected(&self) -> f64 {
-        let count = |status| self.failures.get(&Failure::Status(status)).unwrap_or(&0);
-        (count(429) + count(503)) as f64
+        self.rejected as f64
     }
 
     /// The percentage of the successful puts that have taken longer than this.
@@ -118,13 +102,11 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [p50, p99, p99_9] = [50.0, 99.0, 99.9].map(|percent| self.ms(percent));
-        write!(f, "p50 {p50:.1} ms, p99 {p99:.1}, p99.9 {p99_9:.1}")?;
-        self.failures
-            .iter()
-            .try_for_each(|(failure, count)| match failure {
-                Failure::Status(status) => write!(f, "; {count} × {status}"),
-                Failure::Io(kind) => write!(f, "; {count} × {kind}"),
-                Failure::NoConnection => write!(f, "; {count} × no free connection"),
-            })
+        write!(f, "p50 {p50:.1} ms, p99 {p99:.1}, p99.9 {p99_9:.1}; ")?;
+        write!(
+            f,
+            "{} failed, {} of them rejected",
+            self.failed, self.rejected
+        )
     }
 }

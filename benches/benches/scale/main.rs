@@ -19,7 +19,7 @@
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
-//! | `BENCH_BINARY` | the release build | the `quorate` binary |
+//! | `BENCH_BINARY` | the release build | the servers' binary |
 //! | `BENCH_SECONDS` | 5 | the length of one measurement of requests |
 //! | `BENCH_VALUE_BYTES` | 100 | the value size of `sizes` |
 //! | `BENCH_WAIT_SECONDS` | 7,200 | a step that takes longer has no figure, or `NaN` |
@@ -40,11 +40,12 @@ mod sizes;
 use std::thread;
 use std::time::Duration;
 
-use quorate_benches::cluster::BenchReport;
+use quorate_benches::client::working_set;
+use quorate_benches::load::BenchReport;
 use quorate_benches::process::{average_us, cpu_time};
 use quorate_benches::{Distribution, options};
 
-use crate::data::{Dataset, KeyDistribution};
+use crate::data::Group;
 use crate::nodes::{BenchCluster, MaintenanceInterval, SUBJECT};
 
 /// The number of puts whose bytes `copy` measures.
@@ -88,9 +89,9 @@ fn window() -> Duration {
 
 /// Measures how a node gets the only partition with keys, and puts before and afterwards.
 fn copy(keys: u64) {
-    let data = Dataset::new(KeyDistribution::One, 100);
+    let data = Group { value_bytes: 100 };
     let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
-    data.load(&nodes, 0..keys);
+    data::load(&nodes, data.batches(keys));
     let put_bytes = |nodes: &BenchCluster, first: u64| {
         let before = nodes.fresh_metric(SUBJECT, COMMIT_BYTES);
         data.put_each(nodes, first..first + PUTS);
@@ -117,7 +118,7 @@ fn copy(keys: u64) {
 
 fn rate(keys: u64) {
     let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
-    Dataset::new(KeyDistribution::Many, 1024).load(&nodes, 0..keys);
+    data::load(&nodes, working_set(keys, 1024));
     let print_rate = |what: &str, seconds: f64| {
         let rate = keys as f64 * 1024.0 / 1e6 / seconds;
         println!("{what}: {rate:.1} MB/s of values, {seconds:.1} s");
@@ -127,12 +128,9 @@ fn rate(keys: u64) {
     nodes.await_quiet();
 
     // Each run of `quorate bench` first reads all of its keys, so they are few.
-    let load = format!(
-        "--rate 1000 --mix 1:1 --keys 500 --warmup 0 --seconds {}",
-        window().as_secs()
-    );
-    let _warm_up = nodes.bench(&load);
-    let before = print_latency("before", &[(); 3].map(|()| nodes.bench(&load)));
+    let load = "--rate 1000 --mix 1:1 --keys 500";
+    let _warm_up = nodes.bench(load);
+    let before = print_latency("before", &[(); 3].map(|()| nodes.bench(load)));
     // The two other nodes are intact, so the requests have their quorum.
     let began = nodes.lose_disk();
     let runs = thread::scope(|scope| {
@@ -140,9 +138,9 @@ fn rate(keys: u64) {
             let seconds = nodes.await_recovery(began, keys);
             print_rate("beside 1,000 requests a second", seconds);
         });
-        let mut runs = vec![nodes.bench(&load)];
+        let mut runs = vec![nodes.bench(load)];
         while !recovery.is_finished() {
-            runs.push(nodes.bench(&load));
+            runs.push(nodes.bench(load));
         }
         runs
     });

@@ -6,7 +6,8 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_benches::cluster::{BenchReport, command};
+use quorate_benches::cluster::command;
+use quorate_benches::load::{BenchReport, bench};
 use quorate_benches::options;
 use quorate_benches::process::{IDLE_CORES, Memory, measure_cores, memory};
 use quorate_tests::{Cluster, Process};
@@ -214,10 +215,13 @@ impl BenchCluster {
         (process.stdout(), seconds)
     }
 
-    /// Runs `quorate bench`.
+    /// Runs `quorate bench` for one measurement window.
     pub(crate) fn bench(&self, options: &str) -> BenchReport {
-        let (output, _) = self.run(&format!("bench {options} -o json"));
-        BenchReport::parse(&output)
+        let seconds = crate::window().as_secs();
+        bench(
+            &self.cluster,
+            &format!("--warmup 0 --seconds {seconds} {options}"),
+        )
     }
 
     pub(crate) fn pids(&self) -> &[u32] {

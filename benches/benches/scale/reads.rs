@@ -4,16 +4,16 @@
 //! Kvrocks can be measured in the same way. `BENCH_KVROCKS` names its binary.
 
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_benches::{Distribution, options};
+use quorate_benches::load::{BenchReport, bench, url_option};
+use quorate_benches::options;
 use quorate_tests::{Process, RedisClient, disk, free_base_port, wait_until};
 
-use crate::data::{Dataset, KeyDistribution, pick};
+use crate::data::{self, Group};
 use crate::nodes::{ALL, BenchCluster, MaintenanceInterval};
 use crate::window;
 
@@ -24,18 +24,16 @@ const VALUE_BYTES: usize = 1024;
 const DELAY: Duration = Duration::from_millis(1);
 /// A disk that is much too slow, and still works.
 const LONG_DELAY: Duration = Duration::from_millis(20);
-const COLD_GETS_PER_SECOND: u32 = 2_000;
 /// The keys of the group from which batches are taken.
 const GROUP_KEYS: u64 = 100_000;
 
-/// The ports of some servers for Redis clients, and their keys.
-struct Store<'a> {
-    addresses: Vec<String>,
+/// Servers for Redis clients.
+struct Store {
+    /// The option of `quorate bench` that selects them.
+    urls: String,
     keys: u64,
     /// The file that sets the delay of their reads.
-    delay_file: &'a Path,
-    /// The number of the next request.
-    next: AtomicU64,
+    delay_file: PathBuf,
 }
 
 pub(crate) fn measure(keys: u64) {
@@ -49,16 +47,17 @@ pub(crate) fn measure(keys: u64) {
     };
     let mut nodes = BenchCluster::start_with(MaintenanceInterval::Default, Box::new(settings));
     let delay_file = nodes.cluster.dir().join("delay");
-    let store = |addresses| Store {
-        addresses,
+    let store = |addresses: Vec<String>| Store {
+        urls: url_option("redis", addresses),
         keys,
-        delay_file: &delay_file,
-        next: AtomicU64::new(0),
+        delay_file: delay_file.clone(),
     };
     let quorate = store(ALL.map(address).into());
-    quorate.load();
-    let data = Dataset::new(KeyDistribution::One, VALUE_BYTES);
-    data.load(&nodes, 0..GROUP_KEYS);
+    quorate.load(&nodes);
+    let data = Group {
+        value_bytes: VALUE_BYTES,
+    };
+    data::load(&nodes, data.batches(GROUP_KEYS));
     // Afterwards, all keys are in files, and none is in the cache.
     for node in ALL {
         nodes.restart(node, MaintenanceInterval::Default);
@@ -74,23 +73,23 @@ pub(crate) fn measure(keys: u64) {
     quorate.delay(Duration::ZERO);
     nodes.empty_page_cache();
     println!("without a delay, after the page cache was emptied:");
-    quorate.print_rate("GET");
-    quorate.print_rates();
+    quorate.print_rate(&nodes, "get");
+    quorate.print_rates(&nodes);
     let blocks_read = || {
         ALL.map(|node| nodes.fresh_metric(node, BLOCK_READS))
             .iter()
             .sum::<u64>()
     };
-    for name in ["GET", "SET"] {
+    for name in ["get", "put"] {
         let before = blocks_read();
-        let latencies = quorate.latencies_ms(|client| assert!(quorate.call(client, name)));
-        let blocks = (blocks_read() - before) as f64 / latencies.count() as f64;
-        let median = latencies.median();
+        let alone = quorate.measure(&nodes, keys, &format!("--mix {name} --in-flight 1"));
+        let blocks = (blocks_read() - before) as f64 / alone.count;
+        let median = alone.p50_ms;
         println!(
             "a cold {name}, alone: median {median:.2} ms; all replicas read {blocks:.1} blocks"
         );
     }
-    quorate.print_hot_latencies();
+    quorate.print_hot_latencies(&nodes);
 
     let losses = |nodes: &mut BenchCluster| {
         ALL.map(|node| nodes.cluster.node(node).log().matches("down").count())
@@ -98,8 +97,8 @@ pub(crate) fn measure(keys: u64) {
     let before = losses(&mut nodes);
     quorate.delay(LONG_DELAY);
     println!("with {LONG_DELAY:?} for each read:");
-    quorate.print_rate("GET");
-    quorate.print_rate("SET");
+    quorate.print_rate(&nodes, "get");
+    quorate.print_rate(&nodes, "put");
     println!(
         "lost connections of each node before: {before:?}, afterwards: {:?}",
         losses(&mut nodes)
@@ -111,9 +110,9 @@ pub(crate) fn measure(keys: u64) {
         let kvrocks = store(vec![address(4)]);
         let _process = start_kvrocks(Command::new(binary), nodes.cluster.dir(), port + 4);
         println!("Kvrocks:");
-        kvrocks.load();
-        kvrocks.compact();
-        kvrocks.print_rates();
+        kvrocks.load(&nodes);
+        compact_kvrocks(&address(4));
+        kvrocks.print_rates(&nodes);
     }
 }
 
@@ -134,144 +133,74 @@ fn start_kvrocks(mut command: Command, dir: &Path, port: u16) -> Process {
     process
 }
 
-impl Store<'_> {
-    fn connect(&self, connection: usize) -> RedisClient {
-        RedisClient::connect(&self.addresses[connection % self.addresses.len()])
-    }
+/// Lets Kvrocks write all keys to files.
+fn compact_kvrocks(address: &str) {
+    let mut client = RedisClient::connect(address);
+    client.call(&["COMPACT"]);
+    // It rejects a second compaction until the first one has ended.
+    let is_done = || client.call(&["COMPACT"]) == "+OK";
+    assert!(wait_until(Duration::from_secs(600), is_done));
+    thread::sleep(window());
+}
 
+impl Store {
     fn delay(&self, delay: Duration) {
-        disk::delay_reads(self.delay_file, delay);
+        disk::delay_reads(&self.delay_file, delay);
         thread::sleep(Duration::from_millis(200));
     }
 
-    /// `GET` or `SET` of the key with this number.
-    fn command(name: &str, number: u64) -> Vec<u8> {
-        let key = format!("key-{number}").into_bytes();
-        match name {
-            "GET" => RedisClient::encoded(&[name.into(), key]),
-            _ => {
-                // Random text, so that it hardly compresses.
-                let mut value = Dataset::new(KeyDistribution::One, VALUE_BYTES).value(number);
-                value.iter_mut().for_each(|byte| *byte &= 0x7f);
-                RedisClient::encoded(&[name.into(), key, value])
-            }
-        }
+    /// Stores the keys, by the preload of `quorate bench`.
+    fn load(&self, nodes: &BenchCluster) {
+        let Store { urls, keys, .. } = self;
+        eprintln!("  loading {keys} keys");
+        bench(
+            &nodes.cluster,
+            &format!("{urls} --keys {keys} --mix get --requests 1"),
+        );
     }
 
-    /// Sends a command for a key that is probably cold. Returns whether it has succeeded.
-    fn call(&self, client: &mut RedisClient, name: &str) -> bool {
-        let number = pick(self.next.fetch_add(1, Ordering::Relaxed), self.keys);
-        let reply = client.send(&Store::command(name, number));
-        reply == "+OK" || reply.len() == VALUE_BYTES
+    /// Runs a load on this number of the stored keys.
+    fn measure(&self, nodes: &BenchCluster, keys: u64, load: &str) -> BenchReport {
+        let urls = &self.urls;
+        nodes.bench(&format!(
+            "{urls} --keys {keys} --preload 0 --write blind {load}"
+        ))
     }
 
-    /// Runs `work` with each connection, on a thread of its own.
-    fn on_connections(&self, work: impl Fn(&mut RedisClient) + Sync) {
-        thread::scope(|scope| {
-            for connection in 0..CONNECTIONS {
-                let mut client = self.connect(connection);
-                let work = &work;
-                scope.spawn(move || work(&mut client));
-            }
-        });
-    }
-
-    fn load(&self) {
-        eprintln!("  loading {} keys", self.keys);
-        self.on_connections(|client| {
-            let numbers = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
-            for number in numbers.take_while(|number| *number < self.keys) {
-                assert_eq!(client.send(&Store::command("SET", number)), "+OK");
-            }
-        });
-    }
-
-    /// Lets Kvrocks write all keys to files.
-    fn compact(&self) {
-        let mut client = self.connect(0);
-        client.call(&["COMPACT"]);
-        // It rejects a second compaction until the first one has ended.
-        let is_done = || client.call(&["COMPACT"]) == "+OK";
-        assert!(wait_until(Duration::from_secs(600), is_done));
-        thread::sleep(window());
-    }
-
-    /// Prints how many of these commands succeed in a second, and returns that.
-    fn print_rate(&self, name: &str) -> f64 {
-        let began = Instant::now();
-        let counts = [0, 0].map(AtomicU64::new);
-        self.on_connections(|client| {
-            while began.elapsed() < window() {
-                counts[usize::from(self.call(client, name))].fetch_add(1, Ordering::Relaxed);
-            }
-        });
-        let [failed, succeeded] = counts.map(AtomicU64::into_inner);
-        let rate = succeeded as f64 / began.elapsed().as_secs_f64();
-        println!("  {name}: {rate:.0} a second, {failed} failed");
+    /// Prints how many gets or puts succeed in a second, and returns that.
+    fn print_rate(&self, nodes: &BenchCluster, name: &str) -> f64 {
+        let load = format!("--mix {name} --in-flight {CONNECTIONS}");
+        let report = self.measure(nodes, self.keys, &load);
+        let rate = report.per_second;
+        println!("  {name}: {rate:.0} a second, {} failed", report.failed);
         rate
     }
 
     /// Compares the rates without and with the delay.
-    fn print_rates(&self) {
-        for name in ["GET", "SET"] {
+    fn print_rates(&self, nodes: &BenchCluster) {
+        for name in ["get", "put"] {
             let [fast, slow] = [Duration::ZERO, DELAY].map(|delay| {
                 self.delay(delay);
                 println!("with {delay:?} for each read:");
-                self.print_rate(name)
+                self.print_rate(nodes, name)
             });
             println!("{name} keeps {:.0} % of its rate", 100.0 * slow / fast);
         }
     }
 
-    /// The latencies of one client that repeats a request for one window.
-    fn latencies_ms(&self, mut request: impl FnMut(&mut RedisClient)) -> Distribution {
-        let began = Instant::now();
-        let mut client = self.connect(0);
-        let mut latencies = Vec::new();
-        while began.elapsed() < window() {
-            thread::sleep(Duration::from_millis(1));
-            let sent = Instant::now();
-            request(&mut client);
-            latencies.push(sent.elapsed().as_secs_f64() * 1e3);
-        }
-        latencies.into_iter().collect()
-    }
-
-    fn print_hot_latencies(&self) {
+    fn print_hot_latencies(&self, nodes: &BenchCluster) {
         let print_hot = |beside: &str| {
-            let hot = self.latencies_ms(|client| _ = client.send(&Store::command("GET", 0)));
-            let median = hot.median();
-            let p99 = hot.percentile(99.0);
+            let hot = self.measure(nodes, 1, "--mix get --rate 500");
+            let median = hot.p50_ms;
+            let p99 = hot.p99_ms;
             println!("a hot get, {beside}: median {median:.2} ms, p99 {p99:.2} ms");
         };
         print_hot("alone");
-        self.with_gets(
-            |client| _ = client.send(&Store::command("GET", 0)),
-            || print_hot("beside 2,000 hot gets a second"),
-        );
-        self.with_gets(
-            |client| _ = self.call(client, "GET"),
-            || print_hot("beside 2,000 cold gets a second"),
-        );
-    }
-
-    /// Runs `measure` while other connections send `get` at a fixed rate.
-    fn with_gets(&self, get: impl Fn(&mut RedisClient) + Sync, measure: impl FnOnce()) {
-        let began = Instant::now();
-        let sent = AtomicU64::new(0);
-        let is_done = AtomicBool::new(false);
-        let send_gets = |client: &mut RedisClient| {
-            while !is_done.load(Ordering::Relaxed) {
-                let due = Duration::from_secs(sent.fetch_add(1, Ordering::Relaxed))
-                    / COLD_GETS_PER_SECOND;
-                thread::sleep(due.saturating_sub(began.elapsed()));
-                get(client);
-            }
-        };
-        thread::scope(|scope| {
-            scope.spawn(|| self.on_connections(send_gets));
-            measure();
-            is_done.store(true, Ordering::Relaxed);
-        });
+        for (name, keys) in [("hot", 1), ("cold", self.keys)] {
+            thread::scope(|scope| {
+                scope.spawn(|| self.measure(nodes, keys, "--mix get --rate 2000"));
+                print_hot(&format!("beside 2,000 {name} gets a second"));
+            });
+        }
     }
 }

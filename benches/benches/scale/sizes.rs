@@ -4,18 +4,14 @@
 //! loaded.
 
 use std::fs;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use quorate_benches::client::{measure_cost, with_bucket};
-use quorate_benches::{Distribution, options};
-use quorate_client::Bucket;
+use quorate_benches::client::working_set;
+use quorate_benches::options;
 
-use crate::data::{BUCKET, Dataset, KeyDistribution, pick};
+use crate::data::{self, BUCKET};
 use crate::nodes::{ALL, BenchCluster, MaintenanceInterval, PARTITIONS, SUBJECT};
 use crate::report::{Report, Unit};
-use crate::window;
 
 /// The least memory that a node gets.
 const MEMORY_BYTES_MIN: u64 = 512 << 20;
@@ -23,9 +19,8 @@ const MEMORY_BYTES_MIN: u64 = 512 << 20;
 pub(crate) fn measure(keys: u64) {
     let report = Report::open(keys);
     let value_bytes = options::number("BENCH_VALUE_BYTES", 100) as usize;
-    let data = Dataset::new(KeyDistribution::Many, value_bytes);
     let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
-    data.load(&nodes, 0..keys);
+    data::load(&nodes, working_set(keys, value_bytes));
     let disk_bytes = nodes.fresh_metric(SUBJECT, "quorate_disk_bytes");
     report.add("disk space", Unit::Megabytes, disk_bytes as f64 / 1e6);
     report.add(
@@ -42,19 +37,10 @@ pub(crate) fn measure(keys: u64) {
         nodes.await_counted(node, Instant::now(), keys);
     }
 
-    let get = move |bucket: Bucket, number| async move {
-        let found = bucket.get(data.key(pick(number, keys))).await;
-        assert!(found.expect("it is read").is_some());
-    };
-    let put = move |bucket: Bucket, number| async move {
-        let key = data.key_beside(keys + number, pick(number, keys));
-        let put = bucket.put(key, data.value(number));
-        put.await.expect("it is stored");
-    };
-    // The measurements continue each other's numbers, so that none repeats the keys of another.
-    let next = Arc::new(AtomicU64::new(0));
-    requests(&nodes, &report, "get", &next, get);
-    requests(&nodes, &report, "put", &next, put);
+    let get = format!("--mix get --keys {keys} --preload 0");
+    let put = format!("--mix put --size {value_bytes}");
+    requests(&nodes, &report, "get", &get);
+    requests(&nodes, &report, "put", &put);
     report.add(
         "memory, serving",
         Unit::Megabytes,
@@ -68,7 +54,7 @@ pub(crate) fn measure(keys: u64) {
     fs::remove_dir_all(&place).expect("the backup");
 
     nodes.empty_page_cache();
-    requests(&nodes, &report, "get, emptied page cache", &next, get);
+    requests(&nodes, &report, "get, emptied page cache", &get);
 
     let began = nodes.restart(SUBJECT, MaintenanceInterval::Default);
     report.add(
@@ -116,35 +102,13 @@ pub(crate) fn measure(keys: u64) {
 }
 
 /// Measures latency with one request in flight, and then CPU time with many.
-fn requests<R, F>(
-    nodes: &BenchCluster,
-    report: &Report,
-    name: &str,
-    next: &Arc<AtomicU64>,
-    request: R,
-) where
-    R: Fn(Bucket, u64) -> F + Send + Sync + 'static,
-    F: Future<Output = ()> + Send,
-{
-    let next = next.clone();
-    with_bucket(&nodes.cluster, BUCKET, async |bucket| {
-        let request = move || request(bucket.clone(), next.fetch_add(1, Ordering::Relaxed));
-        let began = Instant::now();
-        let mut latencies_ms = Vec::new();
-        while began.elapsed() < window() {
-            let sent = Instant::now();
-            request().await;
-            latencies_ms.push(sent.elapsed().as_secs_f64() * 1e3);
-        }
-        let latencies_ms: Distribution = latencies_ms.into_iter().collect();
-        for percent in [50.0, 99.0] {
-            let ms = latencies_ms.percentile(percent);
-            report.add(&format!("{name}: p{percent}"), Unit::Milliseconds, ms);
-        }
-        let costs = measure_cost(nodes.pids(), window(), request).await;
-        report.add(name, Unit::CpuMicroseconds, costs.servers_us);
-        let rate = costs.rate;
-        let client_us = costs.client_us;
-        eprintln!("  {rate:.0} a second, with {client_us:.0} µs of CPU in the client");
-    });
+fn requests(nodes: &BenchCluster, report: &Report, name: &str, load: &str) {
+    let load = format!("--bucket {BUCKET} --max-errors 0 {load}");
+    let alone = nodes.bench(&format!("{load} --in-flight 1"));
+    report.add(&format!("{name}: p50"), Unit::Milliseconds, alone.p50_ms);
+    report.add(&format!("{name}: p99"), Unit::Milliseconds, alone.p99_ms);
+    let pids = ALL.map(|node| nodes.pid(node).to_string()).join(",");
+    let many = nodes.bench(&format!("{load} --in-flight 64 --pids {pids}"));
+    report.add(name, Unit::CpuMicroseconds, many.servers_us);
+    eprintln!("  {:.0} a second", many.per_second);
 }

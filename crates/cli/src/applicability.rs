@@ -7,8 +7,9 @@
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use quorate_access::Role;
+use url::Url;
 
-use crate::commands::bench::OperationMix;
+use crate::commands::bench::{OperationMix, Protocol, WriteKind};
 use crate::failure::Failure;
 use crate::output::Format;
 
@@ -44,14 +45,7 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
             }
             flags.reject(&["value_bytes_max"], "requires --key, --dir or --from")
         }
-        ["bench"]
-            if !flags.has("overwrite")
-                && matches
-                    .get_one("mix")
-                    .is_some_and(OperationMix::is_put_only) =>
-        {
-            flags.reject(&["r", "pr", "keys"], "this workload only writes new keys")
-        }
+        ["bench"] => check_bench(&flags),
         ["access", "create"] | ["certificates", "issue"] if flags.has("buckets") => {
             let roles = matches.get_many::<Role>("roles");
             if roles.is_some_and(|mut roles| roles.all(|role| *role == Role::Metrics)) {
@@ -62,6 +56,35 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
             }
             Ok(())
         }
+        _ => Ok(()),
+    }
+}
+
+fn check_bench(flags: &Flags<'_>) -> Result<(), Failure> {
+    if let Some(url) = flags.0.get_one::<Url>("urls") {
+        let reason = "--url selects the servers";
+        if flags.has("endpoints") {
+            return Err(ignored_flag_error("--endpoint", reason));
+        }
+        flags.reject(&["config", "client_region"], reason)?;
+        if Protocol::of(url) != Some(Protocol::Http) {
+            let ids = ["bucket", "r", "pr", "w", "pw", "dw"];
+            flags.reject(&ids, "this protocol has no buckets or quorums")?;
+        }
+    }
+    let mix = flags.0.get_one("mix");
+    if flags.has("overwrite") || !mix.is_some_and(OperationMix::is_put_only) {
+        return Ok(());
+    }
+    match flags.0.get_one("write_kind") {
+        Some(WriteKind::New | WriteKind::IfAbsent) => flags.reject(
+            &["r", "pr", "keys", "preload"],
+            "this workload only writes new keys",
+        ),
+        Some(WriteKind::Increment) => flags.reject(
+            &["r", "pr", "size", "preload"],
+            "this workload only increments counters",
+        ),
         _ => Ok(()),
     }
 }
@@ -141,6 +164,9 @@ mod tests {
             "import f [--value-bytes-max 9]",
             "bench --mix put [--r 1]",
             "bench --mix 1:0 [--keys 9]",
+            "bench --mix put --write increment [--size 9]",
+            "bench --url http://h [--endpoint h:1]",
+            "bench --url redis://h [--w all]",
             "repair [--timeout 1h]",
         ] {
             let parts: Vec<_> = line.split(['[', ']']).collect();
@@ -163,6 +189,8 @@ mod tests {
             "import b --dir d --value-bytes-max 9",
             "import --from rediss://h --check --from-ca f --value-bytes-max 9",
             "bench --mix put --overwrite --keys 9",
+            "bench --mix put --write blind --keys 9 --preload 0",
+            "bench --url http://h --bucket b --w all",
         ] {
             assert_eq!(validate(line), Ok(()), "{line}");
         }

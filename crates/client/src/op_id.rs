@@ -99,8 +99,9 @@ impl GeneratedId {
     }
 }
 
-/// Returns a new, globally unique id: a UUID of version 7 (RFC 9562).
-fn generate(time: Duration) -> String {
+/// Returns a new, globally unique id: a UUID of version 7 (RFC 9562). `time` counts from the Unix
+/// epoch.
+pub fn generate(time: Duration) -> String {
     let ms = time.as_millis() & ((1 << 48) - 1);
     let random = rand::random::<u128>() & (0xfff << 64 | ((1 << 62) - 1));
     let digits = format!("{:032x}", ms << 80 | 7 << 76 | 0b10 << 62 | random);

@@ -19,6 +19,7 @@ use quorate_protocol::Rejection;
 pub use crate::dial::NodeDescription;
 pub use crate::entry::Content;
 pub use crate::link::InProcessTransport;
+pub use crate::op_id::generate as generate_op_id;
 pub use addresses::{AddressClient, AddressSession};
 pub use bucket::RestoreRequest;
 pub use operations::{FailoverStats, MergedBuckets};

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::cpu::CpuUsage;
 use super::load::LoadMode;
+use super::store::RequestError;
 use super::workload::RequestKind;
 use crate::output;
 
@@ -128,7 +129,12 @@ impl Recorder {
     }
 
     /// Records a request that has just completed.
-    pub(super) fn record(&mut self, kind: RequestKind, due: Instant, result: Result<(), String>) {
+    pub(super) fn record(
+        &mut self,
+        kind: RequestKind,
+        due: Instant,
+        result: &Result<(), RequestError>,
+    ) {
         let now = Instant::now();
         let kind_stats = self.kinds.entry(kind.name()).or_insert_with(Stats::new);
         for stats in [&mut self.total, &mut self.interval, kind_stats] {
@@ -136,12 +142,13 @@ impl Recorder {
             if !self.measured.contains(&due) {
                 continue;
             }
-            match &result {
+            match result {
                 Ok(()) => {
                     let ns = u64::try_from((now - due).as_nanos()).unwrap_or(u64::MAX);
                     stats.latency.saturating_record(ns);
                 }
-                Err(reason) => {
+                Err(error) => {
+                    let reason = &error.message;
                     let failures = &mut stats.failures;
                     let is_listed = failures.len() < MESSAGES_MAX || failures.contains_key(reason);
                     let reason = if is_listed { reason } else { "other failures" };
@@ -149,6 +156,11 @@ impl Recorder {
                 }
             }
         }
+    }
+
+    /// Moves the end of the measurement window, for a run that has ended early.
+    pub(super) fn end_at(&mut self, end: Instant) {
+        self.measured.end = end;
     }
 
     /// Ends the current reporting interval, and returns its summary line.
@@ -272,6 +284,9 @@ fn format_number(number: Option<f64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::bench::WriteKind;
+
+    const PUT: RequestKind = RequestKind::Write(WriteKind::New);
 
     #[test]
     fn an_interval_shows_only_its_own_requests() {
@@ -279,13 +294,13 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut recorder = Recorder::new(start..at(3600));
         for _ in 0..6 {
-            recorder.record(RequestKind::Get, start, Ok(()));
+            recorder.record(RequestKind::Get, start, &Ok(()));
         }
         let line = recorder.end_interval(at(2));
         assert!(line.starts_with("2.0 s: 3 req/s, p50 "), "{line}");
         assert!(line.ends_with(", 0 failed"), "{line}");
         for reason in ["late", "rejected", "late"] {
-            recorder.record(RequestKind::Put, start, Err(reason.to_owned()));
+            recorder.record(PUT, start, &Err(RequestError::failed(reason)));
         }
         assert_eq!(
             recorder.end_interval(at(4)),
@@ -298,11 +313,12 @@ mod tests {
         let now = Instant::now();
         let ago = |ms| now - Duration::from_millis(ms);
         let mut recorder = Recorder::new(ago(2000)..now + Duration::from_secs(60));
-        recorder.record(RequestKind::Get, ago(2100), Ok(()));
-        recorder.record(RequestKind::Get, ago(100), Ok(()));
-        recorder.record(RequestKind::Put, ago(2100), Err("before".to_owned()));
+        recorder.record(RequestKind::Get, ago(2100), &Ok(()));
+        recorder.record(RequestKind::Get, ago(100), &Ok(()));
+        recorder.record(PUT, ago(2100), &Err(RequestError::failed("before")));
         for failure in 0..30 {
-            recorder.record(RequestKind::Put, ago(5), Err(format!("failure {failure}")));
+            let error = RequestError::failed(format!("failure {failure}"));
+            recorder.record(PUT, ago(5), &Err(error));
         }
         let cpu = CpuUsage {
             client: Duration::from_micros(25),

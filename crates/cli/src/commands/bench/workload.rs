@@ -1,38 +1,44 @@
-//! Chooses requests, and sends them through the client library.
+//! Chooses requests and their keys, the same way for every protocol.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use quorate_client::{Bucket, Context, Error};
+use quorate_protocol::TIMEOUT_DEFAULT;
 use rand::distr::weighted::WeightedIndex;
 use rand::{Rng, RngExt};
 
-use super::args::{BenchArgs, OperationMix, YcsbWorkload};
+use super::args::{BenchArgs, OperationMix, WriteKind, YcsbWorkload};
+use super::store::{ErrorKind, PutMode, RequestError, Store};
 
-/// The number of concurrent writes while preloading the working set.
-const PRELOAD_CONCURRENCY: usize = 64;
 /// An odd multiplier, which makes multiplication a bijection on `u64`. It scatters consecutive key
 /// numbers across the key order, like real keys. Ascending keys would make a sorted store look
 /// faster than it is.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+/// The number of key prefixes. With `--group-by /`, each prefix is a group.
+const KEY_GROUPS: u64 = 4096;
 /// The skew of the Zipfian distribution in YCSB.
 const ZIPFIAN_EXPONENT: f64 = 0.99;
 
 /// The kind of a benchmark request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestKind {
-    Put,
     Get,
-    ReadModifyWrite,
+    Write(WriteKind),
+    /// The request on the command line.
+    Custom,
 }
 
 impl RequestKind {
     /// Returns the label used in the results.
     pub(super) fn name(self) -> &'static str {
         match self {
-            RequestKind::Put => "put",
             RequestKind::Get => "get",
-            RequestKind::ReadModifyWrite => "read-modify-write",
+            RequestKind::Write(WriteKind::ReadModifyWrite) => "read-modify-write",
+            RequestKind::Write(WriteKind::Increment) => "increment",
+            RequestKind::Write(_) => "put",
+            RequestKind::Custom => "custom",
         }
     }
 }
@@ -40,54 +46,45 @@ impl RequestKind {
 /// Sends the requests of a benchmark.
 pub(super) struct Workload<'a> {
     args: &'a BenchArgs,
-    bucket: Bucket,
-    /// With `--overwrite`, the number and causal context of each key that has no write in flight.
+    store: Store,
+    timeout: Duration,
+    /// With `--overwrite`, the number and context of each key that has no write in flight.
     /// Concurrent writes to one key would create siblings.
-    idle: RefCell<Vec<(u64, Context)>>,
+    idle: RefCell<Vec<(u64, Bytes)>>,
     /// With `--workload`, the popularity of the keys.
     zipfian: Option<WeightedIndex<f64>>,
 }
 
 impl<'a> Workload<'a> {
-    pub(super) fn new(args: &'a BenchArgs, bucket: Bucket) -> Workload<'a> {
-        let idle = RefCell::default();
-        let zipfian = args.workload.map(|_| zipfian_distribution(args.keys));
+    pub(super) fn new(args: &'a BenchArgs, store: Store) -> Workload<'a> {
         Workload {
             args,
-            bucket,
-            idle,
-            zipfian,
+            store,
+            timeout: args.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT),
+            idle: RefCell::default(),
+            zipfian: args.workload.map(|_| zipfian_distribution(args.keys)),
         }
     }
 
     /// Ensures that every key in the working set has a single value of the configured size.
-    pub(super) async fn prepare(&self) -> Result<(), Error> {
+    pub(super) async fn preload(&self) -> Result<(), RequestError> {
         stream::iter(0..self.args.keys)
-            .map(|number| self.prepare_key(number))
-            .buffer_unordered(PRELOAD_CONCURRENCY)
+            .map(|number| self.with_deadline(self.preload_key(number)))
+            .buffer_unordered(self.args.preload)
             .try_collect()
             .await
     }
 
-    async fn prepare_key(&self, number: u64) -> Result<(), Error> {
-        let options = self.args.read_options();
-        let timeout = self.args.timeout.timeout;
-        let get = self.bucket.get(key_name(number));
-        let found = get.options(options).timeout(timeout).await?;
-        let is_ready = found.as_ref().is_some_and(|found| {
-            found
-                .one()
-                .is_ok_and(|value| value.data.len() == self.args.size)
-        });
-        let context = found.map(|found| found.context);
-        let context = match context {
-            Some(context) if is_ready => context,
-            context => {
-                self.put(key_name(number), Some(context.unwrap_or_default()))
-                    .await?
+    async fn preload_key(&self, number: u64) -> Result<(), RequestError> {
+        let key = key_name(number);
+        let context = match self.store.get(&key).await? {
+            Some(found) if found.value_bytes == Some(self.args.size) => found.context,
+            found => {
+                let context = found.map(|found| found.context).unwrap_or_default();
+                self.put(&key, PutMode::Context(context)).await?
             }
         };
-        if self.args.overwrite {
+        if self.args.write_kind() == WriteKind::Overwrite {
             self.idle.borrow_mut().push((number, context));
         }
         Ok(())
@@ -95,104 +92,150 @@ impl<'a> Workload<'a> {
 
     /// Chooses the kind of the next request.
     pub(super) fn choose_request_kind(&self) -> RequestKind {
-        random_request_kind(self.args.workload, self.args.mix, &mut rand::rng())
+        if !self.args.custom_request.is_empty() {
+            RequestKind::Custom
+        } else if is_write(self.args.workload, self.args.mix, &mut rand::rng()) {
+            RequestKind::Write(self.args.write_kind())
+        } else {
+            RequestKind::Get
+        }
     }
 
-    /// Picks a random key from the working set.
-    fn choose_key(&self) -> String {
-        key_name(match &self.zipfian {
+    /// Picks a random key number from the working set.
+    fn choose_number(&self) -> u64 {
+        match &self.zipfian {
             Some(zipfian) => rand::rng().sample(zipfian) as u64,
             None => rand::rng().random_range(0..self.args.keys),
-        })
+        }
     }
 
-    /// Sends a request. The error is a human-readable message.
-    pub(super) async fn send(&self, kind: RequestKind) -> Result<(), String> {
-        let (key, context) = match kind {
-            RequestKind::Get => return self.get(self.choose_key()).await.map(drop),
-            RequestKind::Put if self.args.overwrite => return self.overwrite().await,
-            // Send no context, because a YCSB update is a blind write.
-            RequestKind::Put if self.args.workload.is_some() => (self.choose_key(), None),
-            RequestKind::Put => (
-                format!("put-{:016x}", rand::rng().next_u64()),
-                Some(Context::default()),
-            ),
-            RequestKind::ReadModifyWrite => {
-                let key = self.choose_key();
-                (key.clone(), Some(self.get(key).await?))
+    fn choose_key(&self) -> String {
+        key_name(self.choose_number())
+    }
+
+    /// Sends a request, unless its timeout has expired while it was `queued` in an open loop.
+    pub(super) async fn send(
+        &self,
+        kind: RequestKind,
+        queued: Duration,
+    ) -> Result<(), RequestError> {
+        if queued >= self.timeout {
+            let reason = "request timed out in the client queue and was not sent";
+            return Err(RequestError::new(ErrorKind::Unsent, reason));
+        }
+        self.with_deadline(async {
+            match kind {
+                RequestKind::Get => self.get(&self.choose_key()).await.map(drop),
+                RequestKind::Write(kind) => self.write(kind).await,
+                RequestKind::Custom => self.store.send_custom(self.custom_request()).await,
+            }
+        })
+        .await
+    }
+
+    /// Gives up after twice the timeout, so that a server's own timeout error arrives first.
+    async fn with_deadline(
+        &self,
+        request: impl Future<Output = Result<(), RequestError>>,
+    ) -> Result<(), RequestError> {
+        let result = tokio::time::timeout(2 * self.timeout, request).await;
+        result.map_err(|_| RequestError::failed("request timed out"))?
+    }
+
+    async fn write(&self, kind: WriteKind) -> Result<(), RequestError> {
+        let new_key = || key_name(rand::rng().next_u64());
+        let (key, mode) = match kind {
+            WriteKind::New => (new_key(), PutMode::Context(Bytes::new())),
+            WriteKind::IfAbsent => (new_key(), PutMode::IfAbsent),
+            WriteKind::Blind => (self.choose_key(), PutMode::Blind),
+            WriteKind::Overwrite => return self.overwrite().await,
+            WriteKind::ReadModifyWrite => return self.read_modify_write().await,
+            WriteKind::Increment => {
+                let key = format!("counter-{}", self.choose_number());
+                return self.store.increment(&key).await;
             }
         };
-        let put = self.put(key, context).await;
-        put.map(drop).map_err(|error| error.message(None))
+        self.put(&key, mode).await.map(drop)
     }
 
     /// Reads a key that must have a value, and returns its context.
-    async fn get(&self, key: String) -> Result<Context, String> {
-        let get = self.bucket.get(key).options(self.args.read_options());
-        match get.timeout(self.args.timeout.timeout).await {
-            Ok(Some(found)) => Ok(found.context),
-            Ok(None) => Err("key not found".to_owned()),
-            Err(error) => Err(error.message(None)),
+    async fn get(&self, key: &str) -> Result<Bytes, RequestError> {
+        match self.store.get(key).await? {
+            Some(found) => Ok(found.context),
+            None => Err(RequestError::failed("key not found")),
         }
     }
 
     /// Overwrites a random key that has no write in flight.
-    async fn overwrite(&self) -> Result<(), String> {
+    async fn overwrite(&self) -> Result<(), RequestError> {
         let (number, context) = {
             let mut idle = self.idle.borrow_mut();
             if idle.is_empty() {
-                let reason = "no idle key available (writes in flight or outcome unknown)";
-                return Err(format!("{reason}; increase --keys"));
+                let reason =
+                    "no idle key available (writes in flight or outcome unknown); increase --keys";
+                return Err(RequestError::new(ErrorKind::Unsent, reason));
             }
             let chosen = rand::rng().random_range(0..idle.len());
             idle.swap_remove(chosen)
         };
-        let put = self.put(key_name(number), Some(context.clone())).await;
-        let (context, result) = match put {
+        let mode = PutMode::Context(context.clone());
+        let (context, result) = match self.put(&key_name(number), mode).await {
             Ok(context) => (context, Ok(())),
             // The write may still take effect, so do not return the key to the idle pool.
-            Err(error) if error.is_outcome_unknown() => return Err(error.message(None)),
-            Err(error) => (context, Err(error.message(None))),
+            Err(error) if error.kind == ErrorKind::Failed => return Err(error),
+            Err(error) => (context, Err(error)),
         };
         self.idle.borrow_mut().push((number, context));
         result
     }
 
-    /// Writes a random, incompressible value. Without a context, it overwrites all existing values.
-    async fn put(&self, key: String, context: Option<Context>) -> Result<Context, Error> {
+    async fn read_modify_write(&self) -> Result<(), RequestError> {
+        let key = self.choose_key();
+        loop {
+            let context = self.get(&key).await?;
+            match self.put(&key, PutMode::Context(context)).await {
+                Err(error) if error.kind == ErrorKind::Conflict => {}
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Writes a random, incompressible value, and returns its context.
+    async fn put(&self, key: &str, mode: PutMode) -> Result<Bytes, RequestError> {
         let mut value = vec![0; self.args.size];
         rand::rng().fill_bytes(&mut value);
-        let mut put = self.bucket.put(key, value);
-        if let Some(context) = context {
-            put = put.context(context);
+        self.store.put(key, value, mode).await
+    }
+
+    /// Returns the request on the command line, with a new value for each placeholder.
+    fn custom_request(&self) -> Vec<String> {
+        let mut words = self.args.custom_request.clone();
+        for word in &mut words {
+            while word.contains("__key__") {
+                *word = word.replacen("__key__", &self.choose_key(), 1);
+            }
+            while word.contains("__number__") {
+                *word = word.replacen("__number__", &self.choose_number().to_string(), 1);
+            }
         }
-        put.options(self.args.write_options())
-            .timeout(self.args.timeout.timeout)
-            .await
+        words
     }
 }
 
-/// Returns the name of the working-set key with this number.
+/// Returns the name of the key with this number. `benches/src/client.rs` bulk-loads the same keys.
 fn key_name(number: u64) -> String {
-    format!("key-{:016x}", number.wrapping_mul(SCATTER))
+    let scattered = number.wrapping_mul(SCATTER);
+    let group = scattered % KEY_GROUPS;
+    format!("key-{group:03x}/{:013x}", scattered / KEY_GROUPS)
 }
 
-fn random_request_kind(
-    workload: Option<YcsbWorkload>,
-    mix: OperationMix,
-    rng: &mut impl Rng,
-) -> RequestKind {
-    let (write, writes, gets) = match workload {
-        None => (RequestKind::Put, mix.put, mix.get),
-        Some(YcsbWorkload::A) => (RequestKind::Put, 50, 50),
-        Some(YcsbWorkload::B) => (RequestKind::Put, 5, 95),
-        Some(YcsbWorkload::C) => return RequestKind::Get,
-        Some(YcsbWorkload::F) => (RequestKind::ReadModifyWrite, 50, 50),
-    };
-    if rng.random_ratio(writes, writes + gets) {
-        write
-    } else {
-        RequestKind::Get
+/// Draws whether the next request is a write.
+fn is_write(workload: Option<YcsbWorkload>, mix: OperationMix, rng: &mut impl Rng) -> bool {
+    match workload {
+        None => rng.random_ratio(mix.put, mix.put + mix.get),
+        Some(YcsbWorkload::A | YcsbWorkload::F) => rng.random_ratio(50, 100),
+        Some(YcsbWorkload::B) => rng.random_ratio(5, 100),
+        Some(YcsbWorkload::C) => false,
     }
 }
 
@@ -222,15 +265,14 @@ mod tests {
     #[test]
     fn workloads_have_the_shares_of_ycsb() {
         let mix = OperationMix { put: 1, get: 9 };
-        for (workload, kind, expected) in [
-            (None, "put", 10),
-            (Some(YcsbWorkload::A), "put", 50),
-            (Some(YcsbWorkload::B), "put", 5),
-            (Some(YcsbWorkload::C), "get", 100),
-            (Some(YcsbWorkload::F), "read-modify-write", 50),
+        for (workload, expected) in [
+            (None, 10),
+            (Some(YcsbWorkload::A), 50),
+            (Some(YcsbWorkload::B), 5),
+            (Some(YcsbWorkload::C), 0),
+            (Some(YcsbWorkload::F), 50),
         ] {
-            let share =
-                percent_of_draws(|rng| random_request_kind(workload, mix, rng).name() == kind);
+            let share = percent_of_draws(|rng| is_write(workload, mix, rng));
             assert_eq!(share, expected, "{workload:?}");
         }
     }

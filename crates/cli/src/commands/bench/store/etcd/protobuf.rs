@@ -4,24 +4,24 @@ const VARINT: u64 = 0;
 const BYTES: u64 = 2;
 
 /// Encodes a field with a number.
-pub(crate) fn number_field(field: u64, number: u64) -> Vec<u8> {
+pub(super) fn number_field(field: u64, number: u64) -> Vec<u8> {
     [varint((field << 3) | VARINT), varint(number)].concat()
 }
 
 /// Encodes a field with bytes or with a message.
-pub(crate) fn bytes_field(field: u64, bytes: &[u8]) -> Vec<u8> {
+pub(super) fn bytes_field(field: u64, bytes: &[u8]) -> Vec<u8> {
     let mut encoded = [varint((field << 3) | BYTES), varint(bytes.len() as u64)].concat();
     encoded.extend_from_slice(bytes);
     encoded
 }
 
 /// The number in a field of a message, or 0 if the field is absent.
-pub(crate) fn number_of(message: &[u8], field: u64) -> u64 {
+pub(super) fn number_of(message: &[u8], field: u64) -> u64 {
     find(message, field).map_or(0, |(number, _)| number)
 }
 
 /// The bytes in a field of a message. They are empty if the field is absent.
-pub(crate) fn bytes_of(message: &[u8], field: u64) -> &[u8] {
+pub(super) fn bytes_of(message: &[u8], field: u64) -> &[u8] {
     find(message, field).unwrap_or_default().1
 }
 
