@@ -6,6 +6,7 @@ import base64
 import json
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -232,6 +233,19 @@ def test_keys_and_parameters_cannot_change_the_request(client: Client, key: str)
     assert list(bucket.keys(name)) == [name]
     with pytest.raises(ProblemError, match="ttl"):
         bucket.put(key, "x", ttl="1h&w=1")
+
+
+def test_a_string_enum_is_sent_as_its_value(client: Client, key: str) -> None:
+    class Text(str, Enum):
+        KEY = key
+        CSV = "text/csv"
+        DONE = "done"
+
+    bucket = client.bucket("client-test")
+    bucket.put(Text.KEY, "x", content_type=Text.CSV, meta={"state": Text.DONE}, w="all")
+    [value] = bucket.get(key).siblings
+    assert (value.content_type, value.meta) == ("text/csv", {"state": "done"})
+    assert list(bucket.keys(Text.KEY)) == [key]
 
 
 def test_metadata_may_be_empty_or_not_ascii(client: Client, key: str) -> None:

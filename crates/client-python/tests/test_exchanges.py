@@ -37,6 +37,7 @@ VALID = {
     "until the end": HEAD + b"\r\nvalue",
     "interim": b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Hints\r\nLink: x\r\n\r\n" + FOUND,
     "gzip": GZIP_HEAD + gzip.compress(b"value"),
+    "two gzip members": GZIP_HEAD + gzip.compress(b"va") + gzip.compress(b"lue"),
 }
 INVALID = {
     "nothing": b"",
@@ -44,6 +45,7 @@ INVALID = {
     "part of the body": FOUND[:-1],
     "no last chunk": CHUNKED[:-5],
     "part of gzip": VALID["gzip"][:-1],
+    "unrequested encoding": FOUND.replace(b"OK", b"OK\r\nContent-Encoding: br"),
     "only interim": b"HTTP/1.1 100 Continue\r\n\r\n",
     "not HTTP": b"-ERR unknown command\r\n\r\n",
     "two responses": FOUND + b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n",

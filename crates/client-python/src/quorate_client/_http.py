@@ -7,6 +7,7 @@ Rust do their own I/O, which gevent cannot patch. The others are only blocking o
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
 import zlib
@@ -24,8 +25,6 @@ CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 # The limit for the status line and the headers of a response. A node sends far less.
 HEAD_BYTES_MAX = 1 << 20
 END_OF_HEAD = b"\r\n\r\n"
-# Makes `zlib` expect the gzip format.
-GZIP_WINDOW_BITS = 16 + zlib.MAX_WBITS
 
 
 class TransportError(Exception):
@@ -58,7 +57,8 @@ class HttpRequest(NamedTuple):
         for name, value in self.headers.items():
             if CONTROL_CHARACTER.search(value):
                 raise ValueError(f"invalid value for the header {name}: it has a control character")
-            lines.append(f"{name}: {value}")
+            # Formatting would turn a member of a string enum into its name.
+            lines.append(name + ": " + value)
         if self.method in ("POST", "PUT") or self.content:
             lines.append(f"Content-Length: {len(self.content)}")
         return "\r\n".join(lines).encode() + END_OF_HEAD + self.content
@@ -66,7 +66,9 @@ class HttpRequest(NamedTuple):
 
 def _encode_param(param: tuple[str, Any]) -> str:
     name, value = param
-    text = str(value).lower() if isinstance(value, bool) else str(value)
+    if isinstance(value, bool):
+        value = "true" if value else "false"
+    text = value if isinstance(value, str) else str(value)
     return f"{name}={quote(text, safe='')}"
 
 
@@ -87,11 +89,14 @@ class Response:
 
     def set_body(self, body: bytes) -> None:
         """Sets `content`, and decompresses it if necessary."""
-        if body and self.headers.get("content-encoding", "").lower() == "gzip":
+        encoding = self.headers.get("content-encoding", "").lower()
+        if encoding == "gzip":
             try:
-                body = zlib.decompress(body, GZIP_WINDOW_BITS)
-            except zlib.error as error:
+                body = gzip.decompress(body)
+            except (gzip.BadGzipFile, EOFError, zlib.error) as error:
                 raise TransportError(f"invalid compressed response: {error}") from error
+        elif body and encoding not in ("", "identity"):
+            raise TransportError(f"invalid response: unsupported content encoding '{encoding}'")
         self.content = body
 
 
