@@ -133,7 +133,7 @@ def use(client: Client, key: str) -> None:
     assert bucket.get(key).siblings[0].data == value
 
 
-@pytest.mark.parametrize("trust", ["context", "file", "variable", "anything"])
+@pytest.mark.parametrize("trust", ["context", "file", "path", "variable", "anything"])
 def test_a_private_ca_can_be_trusted(
     connect: Connect,
     secure: Node,
@@ -146,7 +146,13 @@ def test_a_private_ca_can_be_trusted(
     context.set_alpn_protocols(["h2", "http/1.1"])
     if trust == "variable":
         monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
-    verify = {"context": context, "file": str(certificate), "variable": True, "anything": False}
+    verify = {
+        "context": context,
+        "file": str(certificate),
+        "path": certificate,
+        "variable": True,
+        "anything": False,
+    }
     use(connect(secure.url(), token=secure.token, verify=verify[trust], timeout=WAIT_MAX_S), key)
 
 
@@ -247,12 +253,19 @@ def test_no_proxy_is_used_for_this_machine(
         ("a.test", "nota.test", False),
         (".a.test", "node.a.test", True),
         (".a.test", "a.test", False),
+        ("*.a.test", "node.a.test", True),
+        ("*.a.test", "nota.test", False),
         ("a.test:7401", "a.test", True),
         ("a.test:7402", "a.test", False),
         ("http://a.test", "a.test", True),
         ("https://a.test", "a.test", False),
         ("192.0.2.1", "192.0.2.1", True),
         ("192.0.2.1", "192.0.2.11", False),
+        ("192.0.2.1/32", "192.0.2.1", True),
+        ("192.0.2.0/24", "192.0.2.11", True),
+        ("192.0.2.0/29", "192.0.2.11", False),
+        ("192.0.2.0/24", "a.test", False),
+        ("192.0.2.0/24, 2001:db8::/32", "[2001:db8::1]", True),
         ("2001:db8::1", "[2001:db8::1]", True),
         ("", "[::1]", True),
         ("", "app.localhost", True),

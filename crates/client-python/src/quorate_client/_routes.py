@@ -7,7 +7,8 @@ import os
 import re
 import ssl
 from collections.abc import Mapping, Sequence
-from ipaddress import ip_address
+from contextlib import suppress
+from ipaddress import ip_address, ip_network
 from typing import NamedTuple, Union
 from urllib.parse import quote, unquote, urlsplit
 from urllib.request import getproxies
@@ -17,7 +18,7 @@ import certifi
 from ._http import HttpRequest
 
 # What to trust: the default CAs, any certificate, a TLS context, or the CAs in a file or directory.
-Verify = Union[bool, ssl.SSLContext, str]
+Verify = Union[bool, ssl.SSLContext, str, os.PathLike[str]]
 
 DEFAULT_PORTS = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
 # The characters that a URL's path may have unescaped (RFC 3986), and the escape character.
@@ -93,8 +94,8 @@ class Route:
 def find_routes(urls: Sequence[str], verify: Verify) -> dict[str, Route]:
     """Returns the route for each URL. They share a TLS context, which is expensive to create."""
     # The `ssl` module would take an empty path for the system's CAs.
-    if not isinstance(verify, (bool, ssl.SSLContext, str)) or verify == "":
-        raise TypeError(f"verify must be an ssl.SSLContext, a bool or a str path, not {verify!r}")
+    if not isinstance(verify, (bool, ssl.SSLContext, str, os.PathLike)) or verify == "":
+        raise TypeError(f"verify must be an ssl.SSLContext, a bool or a path, not {verify!r}")
     nodes = {url: Address.parse(url) for url in urls}
     needs_tls = any(node.scheme == "https" for node in nodes.values())
     tls = _tls_context(verify) if needs_tls else None
@@ -153,7 +154,9 @@ def _matches(node: Address, exception: str) -> bool:
     name = exception.removeprefix(f"{node.scheme}://").rstrip("/")
     if not name:
         return False
-    suffix = name if name.startswith(".") else f".{name}"
+    with suppress(ValueError):
+        return ip_address(node.host) in ip_network(name, strict=False)
+    suffix = "." + name.removeprefix("*.").removeprefix(".")
     spellings = (node.host, node.host_and_port())
     return name in ("*", *spellings) or any(one.endswith(suffix) for one in spellings)
 
