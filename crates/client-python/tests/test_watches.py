@@ -13,6 +13,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -29,6 +30,7 @@ from quorate_client import (
     QuorateError,
     _sending,
 )
+from test_connections import in_child
 
 Connect = Callable[..., Client]
 GUIDE = Path(__file__).parents[3] / "docs/using/watches.md"
@@ -353,6 +355,57 @@ def test_another_thread_ends_a_waiting_loop(
     threading.Timer(0.1, watch.close).start()
     assert list(watch) == []
     streams.closed.get()
+
+
+def test_the_socket_of_a_closed_watch_stays_open_until_its_thread_wakes(
+    streams: Streams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, the thread may wait for a new socket that has got the same descriptor."""
+    is_waiting, is_closed = threading.Event(), threading.Event()
+    sockets: list[socket.socket] = []
+    receive = socket.socket.recv
+
+    def receive_late(connected: socket.socket, size: int) -> bytes:
+        sockets.append(connected)
+        is_waiting.set()
+        is_closed.wait()
+        return receive(connected, size)
+
+    streams.responses = [ready() + SILENCE]
+    watch = Client(streams.url).bucket("b").watch("k")
+    assert not next(watch)
+    monkeypatch.setattr(socket.socket, "recv", receive_late)
+    with ThreadPoolExecutor() as threads:
+        changes = threads.submit(lambda: list(watch))
+        is_waiting.wait()
+        watch.close()
+        descriptor = sockets[0].fileno()
+        is_closed.set()
+        assert changes.result() == []
+    assert descriptor != -1
+    assert sockets[0].fileno() == -1
+
+
+@pytest.mark.parametrize("child_reads", [True, False])
+def test_a_forked_process_leaves_the_watch_of_its_parent_alone(
+    url: str, key: str, child_reads: bool
+) -> None:
+    with Client(url, timeout=30) as client:
+        bucket = client.bucket("client-test")
+        with bucket.watch_prefix(key) as watch:
+            assert next(watch) == {}
+            connection = watch._inner._connection
+            bucket.put(f"{key}/1", "x")
+            if child_reads:
+                assert in_child(lambda: list(next(watch))) == [f"{key}/1"]
+            else:
+                in_child(watch.close)
+            bucket.put(f"{key}/2", "x")
+            seen: set[str] = set()
+            while f"{key}/2" not in seen:
+                seen |= next(watch).keys()
+            assert seen == {f"{key}/1", f"{key}/2"}
+            assert watch._inner._connection is connection
 
 
 def test_a_cancelled_task_loses_nothing_and_another_task_ends_a_loop(

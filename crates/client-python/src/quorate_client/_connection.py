@@ -7,6 +7,7 @@ node may have closed it before or after it has read the request.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ class Connection:
     def __init__(self, route: Route, stream: Stream) -> None:
         self.route = route
         self._stream = stream
+        self._process = os.getpid()
         self._has_failed_to_send = False
 
     @staticmethod
@@ -115,12 +117,17 @@ class Connection:
         """False if the server has closed the connection, or has sent something unrequested."""
         return self._stream.is_idle()
 
+    def is_inherited(self) -> bool:
+        """Whether it belongs to the process from which this one was forked."""
+        return self._process != os.getpid()
+
     def close(self) -> None:
         self._stream.close()
 
     def abort(self) -> None:
         """Closes the connection, and wakes another thread or task that waits for it."""
-        self._stream.shutdown()
+        if not self.is_inherited():
+            self._stream.shutdown()
         self._stream.close()
 
 

@@ -47,6 +47,7 @@ class SocketStream:
 
     def __init__(self, connected: socket.socket) -> None:
         self._socket = connected
+        self._is_waiting = False
         # macOS rejects this if the peer has already closed the connection.
         with suppress(OSError):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
@@ -64,7 +65,10 @@ class SocketStream:
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self._socket.close()
+        # A thread or task that waits for a closed socket may not wake up, because a new socket can
+        # get its descriptor. It closes the stream itself.
+        if not self._is_waiting:
+            self._socket.close()
 
 
 class BlockingStream(SocketStream):
@@ -87,8 +91,12 @@ class BlockingStream(SocketStream):
             rest = rest[self._socket.send(rest) :]
 
     async def receive(self, timeout_s: float) -> bytes:
-        self._socket.settimeout(timeout_s)
-        return self._socket.recv(RECEIVE_BYTES_MAX)
+        try:
+            self._is_waiting = True
+            self._socket.settimeout(timeout_s)
+            return self._socket.recv(RECEIVE_BYTES_MAX)
+        finally:
+            self._is_waiting = False
 
 
 class AsyncioStream(SocketStream):
@@ -100,7 +108,6 @@ class AsyncioStream(SocketStream):
     def __init__(self, connected: socket.socket) -> None:
         super().__init__(connected)
         self._loop = asyncio.get_running_loop()
-        self._is_waiting = False
 
     @staticmethod
     async def connect(route: Route, timeout_s: float) -> Stream:
@@ -129,11 +136,6 @@ class AsyncioStream(SocketStream):
             return await _with_timeout(operation, timeout_s)
         finally:
             self._is_waiting = False
-
-    def close(self) -> None:
-        # A task that waits for a closed socket would not wake up. It closes the stream itself.
-        if not self._is_waiting:
-            super().close()
 
 
 def _socks_options(proxy: Address) -> dict[str, Any]:

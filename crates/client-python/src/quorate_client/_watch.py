@@ -70,6 +70,10 @@ class AsyncWatch(Generic[T]):
         raise StopAsyncIteration
 
     async def _next_changes(self) -> Changes:
+        # Each event that a forked process read from this connection would be lost to its parent.
+        if self._connection and self._connection.is_inherited():
+            self._updates = None
+            self._disconnect()
         updates = self._updates
         if updates is None:
             connection = self._connection = await self._sender.connect_for_stream(self._failures)
