@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use quorate_access::{AuthError, Credential};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{Flow, Header, Rejection, Request, Response};
+use quorate_protocol::{Flow, Header, Request, Response};
 
 use crate::common::{Store, TestGateway, quorum_timeout, ready_node};
 

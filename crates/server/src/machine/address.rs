@@ -19,7 +19,7 @@ use futures_util::future::select_all;
 use quorate_gateway::{ACCEPT_PAUSE, ConnectionStats, Listener};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::slots::{self, NodeSlot};
 use crate::clients::sockets;
@@ -46,8 +46,8 @@ type Connection = (TcpStream, SocketAddr);
 #[derive(Debug)]
 pub(super) struct Acceptor {
     runtime: Handle,
-    /// Dropping the sender stops the thread.
-    thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    stop: Arc<Notify>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Acceptor {
@@ -56,14 +56,21 @@ impl Acceptor {
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel();
+        let stop = Arc::new(Notify::new());
+        let stopped = Arc::clone(&stop);
         let thread = std::thread::Builder::new()
             .name("acceptor".to_owned())
-            .spawn(move || _ = runtime.block_on(stopped))?;
+            .spawn(move || runtime.block_on(stopped.notified()))?;
         Ok(Acceptor {
             runtime: handle,
-            thread: Some((stop, thread)),
+            stop,
+            thread: Some(thread),
         })
+    }
+
+    /// Closes all addresses, also those of a node that hangs. Open connections are not affected.
+    pub(super) fn request_stop(&self) {
+        self.stop.notify_one();
     }
 
     /// Adds an address that `nodes` will serve.
@@ -92,8 +99,8 @@ impl Acceptor {
 
 impl Drop for Acceptor {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.thread.take() {
-            drop(stop);
+        self.request_stop();
+        if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }

@@ -19,11 +19,13 @@ mod slots;
 #[cfg(test)]
 mod tests;
 
+use std::net::TcpListener;
 use std::sync::Arc;
 
 use futures_util::future::select_all;
 
 use crate::config::{ClientAddresses, NodeConfig};
+use crate::host::addresses::with_ipv4_fallback;
 use crate::host::open_files::{self, FileDescriptorLimits};
 use crate::start_error::StartError;
 use address::Acceptor;
@@ -37,8 +39,7 @@ pub struct Machine {
     /// The configurations of all nodes, including stopped ones.
     configs: Vec<NodeConfig>,
     shared: Arc<Shared>,
-    /// Declared last, because it must outlive the nodes.
-    _acceptor: Acceptor,
+    acceptor: Acceptor,
 }
 
 /// The start error of a machine. No node is left running.
@@ -111,7 +112,7 @@ impl Machine {
             nodes,
             configs,
             shared,
-            _acceptor: acceptor,
+            acceptor,
         })
     }
 
@@ -155,6 +156,7 @@ impl Machine {
 
     /// Starts a graceful shutdown of all nodes, without waiting for them.
     pub fn request_stop(&self) {
+        self.acceptor.request_stop();
         self.nodes.iter().for_each(RunningNode::request_stop);
     }
 
@@ -210,6 +212,11 @@ impl Drop for Machine {
 /// Checks the configurations, adapts them to the process, and starts what the nodes share.
 fn prepare(configs: &mut [NodeConfig]) -> Result<(Acceptor, Arc<Shared>), StartError> {
     NodeConfig::check_machine(configs)?;
+    // Report a port that is in use before all nodes have opened their databases.
+    for (_, address) in configs[0].machine.iter() {
+        let address = with_ipv4_fallback(address);
+        TcpListener::bind(address).map_err(|source| StartError::Tcp { address, source })?;
+    }
     let limit = open_files::raise_and_check().map_err(|limit| StartError::OpenFiles { limit })?;
     let nodes = configs.len();
     let files = FileDescriptorLimits::per_node(limit, nodes);

@@ -89,7 +89,7 @@ impl ServingNode {
             rounds.spawn(frontends.serve(listeners, self.clone(), stats.clone(), closing));
             let rejoin = async {
                 self.wait_until_superseded().await;
-                // This cannot fail, because the current round keeps the sockets open.
+                // The current round keeps the sockets open, so this fails only during a shutdown.
                 self.service.join(&self.own).await.ok()
             };
             next = tokio::select! {

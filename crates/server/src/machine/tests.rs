@@ -1,7 +1,7 @@
 //! Three machines of three real nodes in this process, with faults on single threads.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -317,6 +317,17 @@ fn a_hung_colocated_node_is_bypassed_and_fails_the_probes() {
         resume.send(()).unwrap();
         await_status(cluster.http(), "/healthz", 200);
     });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_stopping_machine_refuses_connections_even_if_a_node_hangs() {
+    let cluster = Cluster::start();
+    let resume = cluster.stall(1);
+    cluster.machines[0].request_stop();
+    let is_refused = wait_until(BOUND, || TcpStream::connect(cluster.http()).is_err());
+    resume.send(()).unwrap();
+    assert!(is_refused);
 }
 
 /// Runs `test` while a node's thread is stalled, but looks responsive to its colocated nodes.

@@ -97,8 +97,10 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
 
     let (_second_dir, second) = machine();
     let configs = load(&second, &[("machine_http_listen", &http.to_string())]).unwrap();
+    let data = configs[0].data_dir.join("db");
     let error = Machine::start(configs).unwrap_err().to_string();
     assert!(error.contains("already in use"), "{error}");
+    assert!(!data.exists());
 }
 
 #[test]

@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(lines_with(&own, "# TYPE ").len(), families.len());
         let is_of_node = |line: &&str| !line.starts_with('#') && !line.contains("_process_");
         let series = own.lines().filter(is_of_node).count();
-        assert_eq!(lines_with(&text, r#"{node="b""#).len(), series);
+        assert_eq!(lines_with(&text, r#"node="b""#).len(), series);
         assert!(text.contains("\nquorate_hints_pending{node=\"b\",peer=\"a\"} 0\n"));
         assert_eq!(lines_with(&text, "quorate_process_open_fds").len(), 3);
         assert_eq!(
