@@ -19,11 +19,10 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
+use quorate_storage::disk::Durability;
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark,
 };
-
-use crate::Durability;
 
 /// The maximum size of one group write, although a single batch may be larger. With a much higher
 /// limit, the first batch in a group would wait too long for the last one, and a write would exceed

@@ -20,18 +20,16 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_storage::FeatureLevel;
+use quorate_storage::disk::{
+    CREATED_FILE, FORMAT_FILE, OpenError, START_FILE, SupportedVersions, is_transient,
+};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::files;
-use crate::transient::is_transient;
 
 const LOCK_FILE: &str = "LOCK";
-const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_DRAFT: &str = "FORMAT.new";
-const CREATED_FILE: &str = "CREATED";
 const DATABASE: &str = "db";
-/// The name of the only file that the caller may put into a data directory before its first use.
-pub const START_FILE: &str = "START";
 /// The prefix of the FORMAT file in every version.
 const FORMAT_START: &str = "quorate data directory, ";
 /// The labels in the FORMAT file that precede the format number, the feature level, and the first
@@ -40,109 +38,6 @@ const FORMAT_START: &str = "quorate data directory, ";
 const FORMAT_WORDS: [&str; 3] = ["format ", ", level ", ", since version "];
 /// The maximum size of a FORMAT file. A longer file was not written by Quorate.
 const FORMAT_BYTES_MAX: u64 = 256;
-
-/// The data versions that the caller can read. Any other data directory is rejected.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SupportedVersions {
-    /// The row format number, which is also written to new directories.
-    pub format: u32,
-    /// The highest feature level that the caller supports.
-    pub max_feature_level: u32,
-}
-
-/// Why a data directory was not opened. Each variant says whether anything in the directory was
-/// changed.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// Another process uses the directory, or this process has already opened it. Nothing was
-    /// changed.
-    #[error(
-        "data directory {} is in use by {}; stop that process or use a different directory",
-        dir.display(),
-        pid.map_or("another process".to_owned(), |pid| format!("process {pid}"))
-    )]
-    InUse {
-        /// The directory.
-        dir: PathBuf,
-        /// The process that uses it, if known.
-        pid: Option<u32>,
-    },
-    /// The directory's feature level is newer than this version supports. Nothing was changed.
-    #[error(
-        "data directory {} has feature level {found}, but this version supports up to {newest}; \
-         install version {since} or later",
-        dir.display()
-    )]
-    FeatureLevel {
-        /// The directory.
-        dir: PathBuf,
-        /// The directory's feature level.
-        found: u32,
-        /// The highest feature level that this version supports.
-        newest: u32,
-        /// The first version that supports the directory's feature level.
-        since: String,
-    },
-    /// The directory's format differs from this build's. Nothing was changed.
-    #[error(
-        "incompatible data directory {} ({found}, expected format {format}); migrate to a new \
-         cluster with `quorate backup create` or `quorate export` (old binary), then `quorate \
-         backup restore` or `quorate import`",
-        dir.display()
-    )]
-    Format {
-        /// The directory.
-        dir: PathBuf,
-        /// The contents of the directory's FORMAT file.
-        found: String,
-        /// The format of this build.
-        format: u32,
-    },
-    /// The directory contains other files, and no FORMAT file. Nothing was changed.
-    #[error(
-        "{} is not a Quorate data directory: found {found:?} but no FORMAT file; use a new or \
-         empty directory",
-        dir.display()
-    )]
-    ForeignFiles {
-        /// The directory.
-        dir: PathBuf,
-        /// The name of an unexpected entry in the directory.
-        found: String,
-    },
-    /// A file of the directory is missing or corrupt. No data was changed.
-    #[error(
-        "data directory {} is corrupt: {what}; move it aside, start the node to rebuild it from \
-         other replicas, and wait for `quorate status --check`. Keep the damaged directory until \
-         then. If no replica is intact, restore a backup into a new cluster",
-        dir.display()
-    )]
-    Corrupt {
-        /// The directory.
-        dir: PathBuf,
-        /// A description of the damage.
-        what: String,
-    },
-    /// The operating system reported an error. A directory that did not exist or was empty may now
-    /// be partly created, and can be opened again.
-    #[error("failed to {doing} {}: {source}", path.display())]
-    Io {
-        /// The operation that failed.
-        doing: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// RocksDB could not open the database. It may have started to recover it.
-    #[error("failed to open database in {}: {reason}", path.display())]
-    Database {
-        /// The directory of the database.
-        path: PathBuf,
-        /// The error message from RocksDB.
-        reason: String,
-    },
-}
 
 /// Returns a function that wraps an I/O error in [`OpenError::Io`].
 pub(crate) fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
@@ -280,13 +175,6 @@ impl Directory {
         write().map_err(io_error("write", &draft))?;
         sync_dir(&self.dir)
     }
-}
-
-/// Whether `dir` is a data directory that a version before 0.4.0 has created. Changes nothing. An
-/// unreadable directory does not count, because opening it reports the better error.
-#[must_use]
-pub fn was_created_before_0_4(dir: &Path) -> bool {
-    dir.join(FORMAT_FILE).exists() && matches!(dir.join(CREATED_FILE).try_exists(), Ok(false))
 }
 
 /// Determines the directory's state without modifying it.
@@ -451,6 +339,8 @@ fn write_pid(mut file: &File) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_storage::disk::was_created_before_0_4;
+
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;

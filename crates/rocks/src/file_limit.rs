@@ -4,9 +4,9 @@
 //! every flush therefore leaves a table, however small. Every flush of a large value also leaves a
 //! blob file. Above the limit, `compactor` merges a family's tables, and `space` its blob files.
 
+use quorate_storage::disk::DatabaseOptions;
 use rocksdb::{ColumnFamily, DB};
 
-use crate::RocksOptions;
 use crate::space::numeric_property;
 
 /// The number of files that a column family may have regardless of its size.
@@ -24,7 +24,7 @@ pub(crate) struct FileLimit {
 }
 
 impl FileLimit {
-    pub(crate) fn new(options: &RocksOptions) -> Self {
+    pub(crate) fn new(options: &DatabaseOptions) -> Self {
         Self {
             bytes_per_file: (options.file_bytes as u64 / FILE_SIZE_DIVISOR).max(1),
         }

@@ -19,7 +19,7 @@
 //! looks at the overlay first therefore sees all of them.
 //!
 //! While the disk is slow, other threads read rows into the cache before the sans-I/O node needs
-//! them ([`Rocks::enable_prefetch`]).
+//! them ([`enable_prefetch`](quorate_storage::disk::Database::enable_prefetch)).
 //!
 //! Only one process can use a data directory at a time. [`OpenError`] lists the reasons why a
 //! directory is rejected, and what to do about each.
@@ -27,8 +27,8 @@
 mod committer;
 mod compactor;
 mod corrupt_files;
-mod counters;
 mod directory;
+mod engine;
 mod file_limit;
 mod files;
 mod flush;
@@ -44,7 +44,6 @@ mod read_latency;
 mod readers;
 mod reads;
 mod space;
-mod transient;
 
 use std::io;
 use std::ops::ControlFlow;
@@ -52,6 +51,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_storage::disk::{
+    Counters, DataLoss, DatabaseOptions, Durability, OpenError, SupportedVersions,
+};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark, Family,
     FeatureLevel, Op, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row, RowRange,
@@ -73,18 +75,15 @@ use read_latency::{ReadLatencyTracker, ReadTimer};
 use readers::ReaderPool;
 use reads::ReadMemoryTracker;
 
-pub use counters::{Counters, Distribution};
-pub use directory::{OpenError, START_FILE, SupportedVersions, was_created_before_0_4};
-pub use integrity::DataLoss;
-pub use options::{Durability, RocksOptions};
-pub use transient::is_transient;
+pub use engine::RocksEngine;
 
 /// An open database. See the [crate documentation](crate).
 ///
 /// ```
 /// use std::sync::mpsc::channel;
 ///
-/// use quorate_rocks::{SupportedVersions, Rocks, RocksOptions};
+/// use quorate_rocks::Rocks;
+/// use quorate_storage::disk::{DatabaseOptions, SupportedVersions};
 /// use quorate_storage::{Batch, CommitEvent, Family, DurabilityLevel, Storage};
 ///
 /// # let dir = tempfile::tempdir()?;
@@ -92,7 +91,7 @@ pub use transient::is_transient;
 /// let (sender, events) = channel();
 /// let on_event = Box::new(move |event| drop(sender.send(event)));
 /// let readable = SupportedVersions { format: 1, max_feature_level: 1 };
-/// let options = RocksOptions::default();
+/// let options = DatabaseOptions::default();
 /// let mut rocks = Rocks::open(dir, readable, options, &|loss| panic!("{loss:?}"), on_event)?;
 ///
 /// let mut batch = Batch::new();
@@ -161,7 +160,7 @@ impl Rocks {
     pub fn open(
         dir: &Path,
         supported: SupportedVersions,
-        options: RocksOptions,
+        options: DatabaseOptions,
         on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
@@ -213,14 +212,14 @@ impl Rocks {
     pub fn open_read_only(
         dir: &Path,
         supported: SupportedVersions,
-        options: RocksOptions,
+        options: DatabaseOptions,
         on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
         reason: String,
     ) -> Result<Rocks, OpenError> {
         let directory = Directory::claim(dir, supported)?;
         directory.sync_logs()?;
         let db = verify_and_report_loss(&directory, &options, on_loss)?.db;
-        let options = RocksOptions {
+        let options = DatabaseOptions {
             durability: Durability::Fsync,
             ..options
         };
@@ -234,7 +233,7 @@ impl Rocks {
         db: DB,
         directory: Directory,
         files: Option<LiveFiles>,
-        options: &RocksOptions,
+        options: &DatabaseOptions,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
         let durability = options.durability;
@@ -283,17 +282,6 @@ impl Rocks {
             db,
             directory,
         })
-    }
-
-    /// Lets [`Storage::prefetch`] read rows on up to 32 threads. Until this is called, prefetching
-    /// is a no-op.
-    ///
-    /// `on_prefetched` is called on one of these threads whenever a prefetch completes. It should
-    /// forward the event and return, and must not panic.
-    pub fn enable_prefetch(&mut self, on_prefetched: Box<dyn Fn() + Send + Sync>) {
-        let db = Arc::clone(&self.db);
-        let times = Arc::clone(&self.times);
-        self.readers = Some(ReaderPool::new(db, times, self.counters(), on_prefetched));
     }
 
     /// Waits until everything committed is synced, flushes the memtables, and closes the database.
@@ -376,11 +364,6 @@ impl Rocks {
             reason,
         }
     }
-
-    /// Returns a shared handle to the database's live counters.
-    pub fn counters(&self) -> Arc<Counters> {
-        Arc::clone(&self.counters)
-    }
 }
 
 impl Drop for Rocks {
@@ -394,7 +377,7 @@ impl Drop for Rocks {
 /// Checks an existing database, and lets the caller record any loss.
 fn verify_and_report_loss(
     directory: &Directory,
-    options: &RocksOptions,
+    options: &DatabaseOptions,
     on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
 ) -> Result<Verified, OpenError> {
     let verified = integrity::verify(directory, options)?;
@@ -411,7 +394,7 @@ fn verify_and_report_loss(
 /// all files that the MANIFEST does not reference.
 fn recover(
     directory: &Directory,
-    options: &RocksOptions,
+    options: &DatabaseOptions,
     recovery: WalRecovery,
 ) -> Result<DB, OpenError> {
     DB::open_cf_descriptors(

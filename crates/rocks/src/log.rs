@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Instant;
 use std::{fmt, io};
 
+use quorate_storage::disk::Counters;
 use quorate_storage::{DiskSpace, Family, OpKind};
 use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use crate::column;
 use crate::committer::{Log, QueuedBatch};
 use crate::compactor::Compactor;
-use crate::counters::Counters;
 use crate::file_limit::FileLimit;
 use crate::flush::flush_and_stop;
 use crate::integrity::{LastRun, LiveFiles, WalState};

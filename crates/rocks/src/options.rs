@@ -1,62 +1,11 @@
 //! The RocksDB settings, and the reasons for them.
 
 use quorate_storage::Family;
+use quorate_storage::disk::DatabaseOptions;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
     DBRecoveryMode, Env, LogLevel, LruCacheOptions, Options,
 };
-
-/// When a batch counts as written.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Durability {
-    /// Every write is synced before it is reported. Written batches survive a power loss.
-    #[default]
-    Fsync,
-    /// The operating system syncs when it decides to, commonly within half a minute. Written
-    /// batches survive a process crash, but not a power loss. A
-    /// [`DurabilityLevel::Synced`](quorate_storage::DurabilityLevel::Synced) still forces a sync.
-    Os,
-}
-
-/// Options for opening a database.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RocksOptions {
-    /// When a batch counts as written. [`Durability::Fsync`] by default.
-    pub durability: Durability,
-    /// The size of the block cache, including filters and indexes, in bytes. 64 MiB by default.
-    /// Memory is allocated as the cache fills.
-    pub block_cache_bytes: usize,
-    /// The total size of the memtables of all column families, in bytes. 256 MiB by default. Memory
-    /// is allocated as they fill. Below about 4 MiB, the many small flushed files outweigh the
-    /// memory saved. The WAL and level sizes derive from this value, so it also determines the
-    /// recovery time after a crash.
-    pub write_buffer_bytes: usize,
-    /// The size of the files that compactions write, in bytes. 64 MiB by default. A compaction
-    /// commonly needs free disk space for a dozen of them.
-    pub file_bytes: usize,
-    /// The maximum number of concurrent compactions. 1 by default. RocksDB runs more than one only
-    /// while it has a backlog.
-    pub compactions_max: usize,
-    /// The number of databases in this process. They share the threads for flushes and compactions.
-    pub databases_in_process: usize,
-    /// Maximum number of files that the database has open, at least 64. 512 by default: a process
-    /// may commonly have 1024 open, and the other half is left for sockets.
-    pub open_files_max: u32,
-}
-
-impl Default for RocksOptions {
-    fn default() -> Self {
-        RocksOptions {
-            durability: Durability::default(),
-            block_cache_bytes: 64 << 20,
-            write_buffer_bytes: 256 << 20,
-            file_bytes: 64 << 20,
-            compactions_max: 1,
-            databases_in_process: 1,
-            open_files_max: 512,
-        }
-    }
-}
 
 /// RocksDB's `format_version` for table files. Change it only with a new feature level.
 const TABLE_FORMAT: i32 = 7;
@@ -138,7 +87,7 @@ pub(crate) enum WalRecovery {
 
 /// Returns the database-wide RocksDB options.
 pub(crate) fn database_options(
-    options: &RocksOptions,
+    options: &DatabaseOptions,
     create: bool,
     recovery: WalRecovery,
 ) -> Options {
@@ -212,7 +161,7 @@ pub(crate) fn database_options(
 }
 
 /// Returns the descriptors of all column families, which share one block cache.
-pub(crate) fn family_descriptors(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
+pub(crate) fn family_descriptors(options: &DatabaseOptions) -> Vec<ColumnFamilyDescriptor> {
     let shards = (options.block_cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
     let mut cache = LruCacheOptions::default();
     cache.set_capacity(options.block_cache_bytes);
@@ -226,7 +175,7 @@ pub(crate) fn family_descriptors(options: &RocksOptions) -> Vec<ColumnFamilyDesc
 
 fn family_descriptor(
     family: Family,
-    options: &RocksOptions,
+    options: &DatabaseOptions,
     cache: &Cache,
 ) -> ColumnFamilyDescriptor {
     let mut table = BlockBasedOptions::default();

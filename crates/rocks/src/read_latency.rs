@@ -17,9 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use quorate_storage::disk::Counters;
 use rocksdb::perf::{PerfContext, PerfMetric};
-
-use crate::Counters;
 
 /// The disk counts as slow once the mean read latency exceeds this, and until it drops below
 /// `FAST_BELOW`. A block from the page cache takes about 10 µs, and one from a local SSD about 100

@@ -12,6 +12,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
+use quorate_storage::disk::Counters;
 use quorate_storage::{
     Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row, TicketHandle,
     snapshot_row,
@@ -19,7 +20,7 @@ use quorate_storage::{
 use rocksdb::{DB, ReadOptions, ReadTier};
 
 use crate::read_latency::{HANG, ReadLatencyTracker};
-use crate::{Counters, column, lookup, seek};
+use crate::{column, lookup, seek};
 
 /// The maximum number of reader threads per database. At 1 ms per read, they deliver as many reads
 /// as a node can use.

@@ -211,10 +211,12 @@ fn collect_garbage(
 
 #[cfg(test)]
 mod tests {
+    use quorate_storage::disk::DatabaseOptions;
+
     use rocksdb::WaitForCompactOptions;
 
     use super::*;
-    use crate::{RocksOptions, options};
+    use crate::options;
 
     /// Flushes one level-0 file, and returns the level-0 file count after compactions finish.
     fn level_0_files_after_flush(db: &DB) -> u64 {
@@ -237,7 +239,7 @@ mod tests {
     #[test]
     fn level_0_is_compacted_at_once_only_while_the_disk_is_nearly_full() {
         let dir = tempfile::tempdir().unwrap();
-        let usual = RocksOptions::default();
+        let usual = DatabaseOptions::default();
         let database = options::database_options(&usual, true, options::WalRecovery::Strict);
         let families = options::family_descriptors(&usual);
         let db = DB::open_cf_descriptors(&database, dir.path(), families).unwrap();

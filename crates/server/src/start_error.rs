@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use quorate_rocks::OpenError;
 use quorate_storage::StorageError;
+use quorate_storage::disk::OpenError;
 use quorate_transport::BindError;
 
 use crate::config::ConfigError;

@@ -52,10 +52,11 @@
 //!   then treat a corrupt record as a deleted one.
 //!
 //! There are two engines: [`memory`] for the simulator, and the crate `quorate-rocks` for
-//! everything else. The engines do not interpret keys. The callers put the partition first in each
-//! key, so that a partition is one contiguous range.
+//! everything else, which the server opens through [`disk`]. The engines do not interpret keys. The
+//! callers put the partition first in each key, so that a partition is one contiguous range.
 
 mod batch;
+pub mod disk;
 mod error;
 mod feature_level;
 pub mod memory;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_client::internal::local::{self, LocalCluster};
 use quorate_client::{Client, ClientConfig};
 use quorate_protocol::{format_duration, parse_duration_with_units};
+use quorate_rocks::RocksEngine;
 use quorate_server::{DevCluster, DevNode, DevOptions, LogFormat, REDIS_PORT, RegionLatency};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -126,7 +127,7 @@ impl DevArgs {
                 redis_port: self.redis_port,
             };
             let uses_default_redis_port = options.redis_port.is_none() && options.http_port != 0;
-            let mut cluster = DevCluster::start(options).map_err(Failure::new)?;
+            let mut cluster = DevCluster::start(&RocksEngine, options).map_err(Failure::new)?;
             let local_cluster = LocalCluster {
                 pid: std::process::id(),
                 client_config: cluster.client_config().to_owned(),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use quorate_rocks::RocksEngine;
 use quorate_server::config::{KEYS, Key};
 use quorate_server::{Machine, NodeConfig, RunningNode};
 use rustix::process::{Signal, getpid, kill_process};
@@ -130,7 +131,7 @@ fn run_nodes(configs: Vec<NodeConfig>) -> Result<(), Failure> {
     runtime::block_on(async move {
         let stop = runtime::stop_signal()?;
         let mut reload = runtime::reload_signal()?;
-        let mut machine = Machine::start(configs).map_err(|error| match count {
+        let mut machine = Machine::start(&RocksEngine, configs).map_err(|error| match count {
             1 => Failure::new(error.source),
             _ => Failure::new(error),
         })?;

@@ -9,10 +9,11 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use quorate_storage::disk::OpenError;
 use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use super::framing::HEADER_BYTES;
-use crate::directory::{OpenError, io_error};
+use crate::directory::io_error;
 use crate::files::{self, DataFile, current_manifest, data_files, is_missing, is_wal_needed};
 use crate::flush::flush_all;
 

@@ -28,11 +28,12 @@ mod live_files;
 
 use std::path::Path;
 
+use quorate_storage::disk::{DataLoss, DatabaseOptions, OpenError};
 use rocksdb::{DB, ErrorKind};
 
-use crate::directory::{Directory, OpenError, io_error};
+use crate::directory::{Directory, io_error};
 use crate::files::{self, LAST_RUN, current_manifest, data_files, flushed_sequence, is_missing};
-use crate::options::{self, RocksOptions, WalRecovery};
+use crate::options::{self, WalRecovery};
 use framing::Framing;
 pub(crate) use last_run::{LastRun, WalState};
 pub(crate) use live_files::LiveFiles;
@@ -40,15 +41,6 @@ pub(crate) use live_files::LiveFiles;
 /// The most batches that can be unsynced under [`WalState::Synced`]: the write in flight, and the
 /// entry with which `flush_all` starts a new WAL file.
 const UNSYNCED_BATCHES_MAX: usize = 2;
-
-/// The loss of a database's latest commits. All earlier commits are complete.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DataLoss {
-    /// Whether a power loss could explain the damage. If not, synced commits may be lost too.
-    pub may_be_power_loss: bool,
-    /// The damage that was found.
-    pub reason: String,
-}
 
 /// A database that can be recovered in place.
 pub(crate) struct Verified {
@@ -59,7 +51,10 @@ pub(crate) struct Verified {
 }
 
 /// Checks an existing database. Changes no data, and deletes no file.
-pub(crate) fn verify(directory: &Directory, options: &RocksOptions) -> Result<Verified, OpenError> {
+pub(crate) fn verify(
+    directory: &Directory,
+    options: &DatabaseOptions,
+) -> Result<Verified, OpenError> {
     let dir = directory.database_path();
     let last_run = LastRun::read(&dir).map_err(io_error("read", &dir.join(LAST_RUN)))?;
     if let Some(damage) = find_manifest_damage(&dir, last_run.as_ref())? {
@@ -110,7 +105,7 @@ fn find_manifest_damage(
 /// Replays the WAL in memory, and classifies any damage to it.
 fn replay_wal(
     directory: &Directory,
-    options: &RocksOptions,
+    options: &DatabaseOptions,
     state: WalState,
 ) -> Result<Verified, OpenError> {
     let dir = directory.database_path();
@@ -192,7 +187,7 @@ fn replay_wal(
 
 fn open_read_only(
     directory: &Directory,
-    options: &RocksOptions,
+    options: &DatabaseOptions,
     recovery: WalRecovery,
 ) -> Result<Verified, OpenError> {
     let db = DB::open_cf_descriptors_read_only(

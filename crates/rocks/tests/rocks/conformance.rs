@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use quorate_rocks::{Durability, Rocks, RocksOptions};
+use quorate_rocks::Rocks;
+use quorate_storage::disk::{DatabaseOptions, Durability};
 use quorate_storage::{CommitEvent, CommitSeq, DurabilityLevel, Family, Storage};
 use tempfile::TempDir;
 
@@ -73,9 +74,9 @@ impl Engine for RocksEngine {
         }
         let (tell, events) = channel();
         let on_event = Box::new(move |event| drop(tell.send(event)));
-        let options = RocksOptions {
+        let options = DatabaseOptions {
             durability: self.durability,
-            ..RocksOptions::default()
+            ..DatabaseOptions::default()
         };
         let rocks = Rocks::open(
             self.dir.path(),

@@ -7,7 +7,10 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use quorate_rocks::{DataLoss, Durability, OpenError, Rocks, RocksOptions, SupportedVersions};
+use quorate_rocks::Rocks;
+use quorate_storage::disk::{
+    DataLoss, Database as _, DatabaseOptions, Durability, OpenError, SupportedVersions,
+};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, PrefetchSkipRule,
     PrefetchTarget, Priority, Storage, StorageError,
@@ -34,9 +37,9 @@ fn try_open(
     AT_ONCE.with_borrow_mut(VecDeque::clear);
     let (tell, events) = channel();
     let on_event = Box::new(move |event| drop(tell.send(event)));
-    let options = RocksOptions {
+    let options = DatabaseOptions {
         durability,
-        ..RocksOptions::default()
+        ..DatabaseOptions::default()
     };
     Ok((
         Rocks::open(dir, READABLE, options, &no_loss, on_event)?,
@@ -613,7 +616,7 @@ fn a_database_on_a_full_disk_can_be_opened_for_reads() {
 
     let before = content(dir.path());
     let reason = "no space left".to_owned();
-    let options = RocksOptions::default();
+    let options = DatabaseOptions::default();
     let mut rocks = Rocks::open_read_only(
         dir.path(),
         READABLE,

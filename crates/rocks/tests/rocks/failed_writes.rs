@@ -13,7 +13,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use std::{env, thread};
 
-use quorate_rocks::{DataLoss, Durability, Rocks, RocksOptions};
+use quorate_rocks::Rocks;
+use quorate_storage::disk::{DataLoss, DatabaseOptions, Durability};
 use quorate_storage::{Batch, CommitEvent, DiskSpace, DurabilityLevel, Family, Storage};
 use rustix::io::Errno;
 use tempfile::{TempDir, tempdir};
@@ -155,11 +156,11 @@ impl Engine {
     }
 }
 
-fn options(durability: Durability) -> RocksOptions {
-    RocksOptions {
+fn options(durability: Durability) -> DatabaseOptions {
+    DatabaseOptions {
         durability,
         write_buffer_bytes: 1 << 20,
-        ..RocksOptions::default()
+        ..DatabaseOptions::default()
     }
 }
 

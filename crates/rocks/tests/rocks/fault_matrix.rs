@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use quorate_rocks::{DataLoss, Durability, OpenError, Rocks, RocksOptions};
+use quorate_rocks::Rocks;
+use quorate_storage::disk::{DataLoss, DatabaseOptions, Durability, OpenError};
 use quorate_storage::{Batch, CommitEvent, DurabilityLevel, Family, Storage, StorageError};
 use tempfile::{TempDir, tempdir};
 
@@ -66,10 +67,10 @@ impl Writer {
     }
 
     fn open(dir: TempDir, commits: u32, durability: Durability) -> Self {
-        let options = RocksOptions {
+        let options = DatabaseOptions {
             durability,
             write_buffer_bytes: 4 << 20,
-            ..RocksOptions::default()
+            ..DatabaseOptions::default()
         };
         let (sender, events) = channel();
         let on_event = Box::new(move |event| drop(sender.send(event)));
@@ -189,7 +190,7 @@ fn open(dir: &Path, on_loss: &dyn Fn(&DataLoss) -> io::Result<()>) -> Result<Roc
     Rocks::open(
         dir,
         READABLE,
-        RocksOptions::default(),
+        DatabaseOptions::default(),
         on_loss,
         Box::new(drop),
     )
@@ -352,7 +353,7 @@ fn evidence_stays_until_the_loss_is_recorded() {
         inject(dir, "all WAL files", fault);
         let fail = |_: &DataLoss| Err(io::Error::other("cannot record"));
         assert!(open(dir, &fail).is_err());
-        let options = RocksOptions::default();
+        let options = DatabaseOptions::default();
         assert!(Rocks::open_read_only(dir, READABLE, options, &fail, String::new()).is_err());
         assert_eq!(image.open_after(|_| ()), Outcome::Waits);
 
@@ -453,7 +454,7 @@ fn refused_start_keeps_incomplete_blob_files() {
     let opened = Rocks::open(
         dir,
         READABLE,
-        RocksOptions::default(),
+        DatabaseOptions::default(),
         &no_loss,
         Box::new(drop),
     );

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_rocks::{Durability, Rocks, RocksOptions};
+use quorate_rocks::Rocks;
+use quorate_storage::disk::{Database as _, DatabaseOptions, Durability};
 use quorate_storage::{
     Batch, DiskSpace, DurabilityLevel, Family, PrefetchTarget, Priority, Storage, StorageError,
 };
@@ -27,9 +28,9 @@ const NEARLY_FULL: DiskSpace = DiskSpace {
 };
 
 pub(crate) fn open(dir: &Path) -> Rocks {
-    let options = RocksOptions {
+    let options = DatabaseOptions {
         durability: Durability::Os,
-        ..RocksOptions::default()
+        ..DatabaseOptions::default()
     };
     Rocks::open(
         dir,

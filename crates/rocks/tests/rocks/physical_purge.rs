@@ -4,7 +4,8 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 
-use quorate_rocks::{Rocks, RocksOptions};
+use quorate_rocks::Rocks;
+use quorate_storage::disk::DatabaseOptions;
 use quorate_storage::{Batch, CommitEvent, CommitSeq, DurabilityLevel, Family, Storage};
 use tempfile::tempdir;
 
@@ -27,7 +28,7 @@ impl Database {
         let rocks = Rocks::open(
             dir,
             READABLE,
-            RocksOptions::default(),
+            DatabaseOptions::default(),
             &crate::engine::no_loss,
             on_event,
         )

@@ -1,6 +1,8 @@
 //! The defaults that changed in 0.4.0. A node with older data must set them explicitly, because
 //! the new defaults could lock its clients out, and the old ones are unsafe.
 
+use quorate_storage::disk::was_created_before_0_4;
+
 use super::sources::MergedSettings;
 use super::{ConfigError, NodeConfig};
 
@@ -52,7 +54,7 @@ impl MergedSettings<'_> {
 
 /// See [`NodeConfig::check_upgrade`].
 pub(super) fn check(node: &NodeConfig) -> Result<(), ConfigError> {
-    if node.changed_defaults.is_empty() || !quorate_rocks::was_created_before_0_4(&node.data_dir) {
+    if node.changed_defaults.is_empty() || !was_created_before_0_4(&node.data_dir) {
         return Ok(());
     }
     let settings = node

@@ -45,20 +45,11 @@ pub(crate) use editor::{ConfigEditor, NodeAddresses};
 pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
+pub use quorate_storage::disk::Durability;
 pub use reserve::DiskReserve;
 pub(crate) use shared::read_shared_settings;
 pub use size::parse as parse_size;
 pub use table::{KEYS, NodeConfig};
-
-/// When a write is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Durability {
-    /// After the write is synced to disk.
-    Fsync,
-    /// After the write reaches the page cache. It survives a process crash, but not a power
-    /// failure.
-    Os,
-}
 
 /// The network profile, which determines the timeouts between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use quorate_gateway::Experiment;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_shaper::Network;
+use quorate_storage::disk::Engine;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -170,7 +171,7 @@ impl DevCluster {
     /// # Errors
     ///
     /// Any [`DevError`].
-    pub fn start(options: DevOptions) -> Result<DevCluster, DevError> {
+    pub fn start(engine: &'static dyn Engine, options: DevOptions) -> Result<DevCluster, DevError> {
         if options.nodes == 0 {
             return Err(DevError::Options("node count must be at least 1".into()));
         }
@@ -242,7 +243,7 @@ impl DevCluster {
             config.experiments = Some(FaultInjectionClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
         }
-        let running = Machine::start(configs).map_err(convert_start_error)?;
+        let running = Machine::start(engine, configs).map_err(convert_start_error)?;
         let text = |address: Option<SocketAddr>| address.map_or_default(|at| at.to_string());
         let nodes: Vec<DevNode> = running
             .nodes()
@@ -489,6 +490,8 @@ fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_rocks::RocksEngine;
+
     use super::*;
 
     #[test]
@@ -497,7 +500,7 @@ mod tests {
             http_port: 0,
             ..DevOptions::default()
         };
-        let mut cluster = DevCluster::start(options).unwrap();
+        let mut cluster = DevCluster::start(&RocksEngine, options).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
@@ -527,7 +530,9 @@ mod tests {
         let layout: Layout = serde_json::from_str(&layout).unwrap();
         let address = &layout.nodes()[1].quic;
         let _taken = UdpSocket::bind(address).unwrap();
-        let error = DevCluster::start(options).unwrap_err().to_string();
+        let error = DevCluster::start(&RocksEngine, options)
+            .unwrap_err()
+            .to_string();
         let expected = format!("node-2: UDP {address} is already in use; stop the process");
         assert!(error.starts_with(&expected), "{error}");
     }

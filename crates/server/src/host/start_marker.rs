@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_rocks::START_FILE;
+use quorate_storage::disk::START_FILE;
 
 const REJECTED_PREFIX: &str = "rejected: ";
 

@@ -23,6 +23,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use futures_util::future::select_all;
+use quorate_storage::disk::Engine;
 
 use crate::config::{ClientAddresses, NodeConfig};
 use crate::host::addresses::with_ipv4_fallback;
@@ -70,11 +71,15 @@ impl Machine {
     /// # Panics
     ///
     /// If `configs` is empty.
-    pub fn start(mut configs: Vec<NodeConfig>) -> Result<Machine, NodeStartError> {
-        let (acceptor, shared) = prepare(&mut configs).map_err(|source| NodeStartError {
-            node: "machine".to_owned(),
-            source,
-        })?;
+    pub fn start(
+        engine: &'static dyn Engine,
+        mut configs: Vec<NodeConfig>,
+    ) -> Result<Machine, NodeStartError> {
+        let (acceptor, shared) =
+            prepare(engine, &mut configs).map_err(|source| NodeStartError {
+                node: "machine".to_owned(),
+                source,
+            })?;
         let started: Vec<_> = std::thread::scope(|scope| {
             let mut threads = Vec::new();
             for (position, config) in configs.iter().enumerate() {
@@ -210,7 +215,10 @@ impl Drop for Machine {
 }
 
 /// Checks the configurations, adapts them to the process, and starts what the nodes share.
-fn prepare(configs: &mut [NodeConfig]) -> Result<(Acceptor, Arc<Shared>), StartError> {
+fn prepare(
+    engine: &'static dyn Engine,
+    configs: &mut [NodeConfig],
+) -> Result<(Acceptor, Arc<Shared>), StartError> {
     NodeConfig::check_machine(configs)?;
     // Report a port that is in use before all nodes have opened their databases.
     for (_, address) in configs[0].machine.iter() {
@@ -227,6 +235,6 @@ fn prepare(configs: &mut [NodeConfig]) -> Result<(Acceptor, Arc<Shared>), StartE
         limits.connections_max = limits.connections_max.min(files.http);
     }
     let acceptor = Acceptor::start().map_err(StartError::internal)?;
-    let shared = Shared::new(configs, &acceptor)?;
+    let shared = Shared::new(engine, configs, &acceptor)?;
     Ok((acceptor, Arc::new(shared)))
 }

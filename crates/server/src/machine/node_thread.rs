@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use quorate_gateway::{Listener, SharedRedisState};
-use quorate_rocks::OpenError;
+use quorate_storage::disk::{OpenError, is_transient};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -113,7 +113,7 @@ impl NodeThread {
             .enable_all()
             .build()
             .map_err(StartError::internal)?;
-        let core = Core::open(checked, &self.events, queue, backoff)?;
+        let core = Core::open(self.machine.engine, checked, &self.events, queue, backoff)?;
         runtime.block_on(async {
             let socket = QuicSocket::bind(checked)?;
             let own_service = &self.machine.node_services[self.position];
@@ -206,7 +206,7 @@ pub(super) fn should_retry(error: &StartError, is_first: bool, has_colocated_nod
         let is_in_use = matches!(error, Open(OpenError::InUse { .. }));
         has_colocated_nodes && !is_process_error && !is_in_use
     } else {
-        has_colocated_nodes || is_process_error || quorate_rocks::is_transient(&error.to_string())
+        has_colocated_nodes || is_process_error || is_transient(&error.to_string())
     }
 }
 

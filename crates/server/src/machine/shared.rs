@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_gateway::SharedRedisState;
 use quorate_ring::ClusterId;
+use quorate_storage::disk::Engine;
 use tokio::sync::watch;
 
 use super::address::Acceptor;
@@ -19,6 +20,7 @@ use crate::start_error::StartError;
 /// It outlives the restart of any node. All lists have the order of the configurations.
 #[derive(Debug)]
 pub(super) struct Shared {
+    pub(super) engine: &'static dyn Engine,
     pub(super) slots: Vec<Arc<NodeSlot>>,
     /// The addresses that all nodes serve.
     pub(super) machine_service: Arc<Service>,
@@ -33,7 +35,11 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(configs: &[NodeConfig], acceptor: &Acceptor) -> Result<Shared, StartError> {
+    pub(super) fn new(
+        engine: &'static dyn Engine,
+        configs: &[NodeConfig],
+        acceptor: &Acceptor,
+    ) -> Result<Shared, StartError> {
         let slots: Vec<_> = configs
             .iter()
             .map(|config| Arc::new(NodeSlot::new(config.name.clone())))
@@ -60,6 +66,7 @@ impl Shared {
             .machine
             .map(|at| acceptor.add(*at, false, &slots));
         Ok(Shared {
+            engine,
             machine_service: service(addresses, &slots, true),
             node_services,
             slots,

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_gateway::{Backend, MetricsFormat, RequestSource};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 use quorate_ring::{NodeId, NodeSpec};
+use quorate_rocks::RocksEngine;
 use quorate_storage::CommitEvent;
 use quorate_tests::{RedisClient, free_address, http, wait_until};
 use tempfile::TempDir;
@@ -59,7 +60,11 @@ impl Cluster {
             let flags = BTreeMap::from(flags.map(|(k, v)| (k.to_owned(), v.to_owned())));
             let file = files.join(format!("machine-{machine}.toml"));
             let open = quorate_tests::OPEN_SETTINGS.map(|(k, v)| (k.to_owned(), v.to_owned()));
-            Machine::start(NodeConfig::load_all(&file, open, flags).unwrap()).unwrap()
+            Machine::start(
+                &RocksEngine,
+                NodeConfig::load_all(&file, open, flags).unwrap(),
+            )
+            .unwrap()
         };
         let cluster = Cluster {
             machines: (1..=3).map(start).collect(),

@@ -9,7 +9,7 @@ use quorate_node::{BucketDefaults, Config, DataLossCause, Limits, Node, max_feat
 use quorate_protocol::{
     SIBLINGS_BYTES_FACTOR, peer_frame_bytes_max, record_bytes_max, request_bytes_max,
 };
-use quorate_rocks::Counters;
+use quorate_storage::disk::{Counters, Engine};
 use quorate_transport::{Acceptor, Endpoint, TransportSettings};
 use rand::Rng;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -39,12 +39,13 @@ impl Core {
     /// Opens the database, and loads the core from it. This blocks, so it must run outside a tokio
     /// runtime.
     pub(crate) fn open(
+        engine: &dyn Engine,
         checked: &ValidatedConfig,
         events: &EventSender,
         queue: &mut UnboundedReceiver<Event>,
         backoff: ReopenBackoff,
     ) -> Result<Core, StartError> {
-        let (storage, marker, first) = open_storage(checked, events, queue)?;
+        let (storage, marker, first) = open_storage(engine, checked, events, queue)?;
         log_loss(checked, &marker);
         // The generator's state may be from a snapshot, and would then repeat earlier actor ids.
         rand::rng().reseed().map_err(StartError::internal)?;
@@ -52,7 +53,7 @@ impl Core {
         rand::rng().fill_bytes(&mut seed);
         let counters = storage.counters();
         let config = core_config(checked, marker.loss_cause());
-        let node = Node::new(config, first, Box::new(storage), seed)
+        let node = Node::new(config, first, storage, seed)
             .map_err(|reason| load_error(checked, reason))?;
         Ok(Core {
             node,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
 use quorate_ring::{NodeId, NodeSpec};
+use quorate_rocks::RocksEngine;
 use quorate_server::{InitReport, Machine, NodeConfig, RunningNode, StartError, init_with_nodes};
 use quorate_tests::{OPEN_SETTINGS, free_address, remove_first_token};
 use tempfile::TempDir;
@@ -84,7 +85,7 @@ pub(crate) fn load(file: &Path) -> NodeConfig {
 
 /// Starts a machine with one node.
 pub(crate) fn start_alone(config: NodeConfig) -> Result<Machine, StartError> {
-    Machine::start(vec![config]).map_err(|error| error.source)
+    Machine::start(&RocksEngine, vec![config]).map_err(|error| error.source)
 }
 
 pub(crate) struct Cluster {

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
+use quorate_rocks::RocksEngine;
 use quorate_server::{DevCluster, DevOptions};
 
 use crate::common::{run, send_request, until};
@@ -19,7 +20,7 @@ fn options() -> DevOptions {
 #[test]
 fn a_temporary_cluster_serves_requests_and_leaves_no_files() {
     let began = Instant::now();
-    let cluster = DevCluster::start(options()).unwrap();
+    let cluster = DevCluster::start(&RocksEngine, options()).unwrap();
     let url = format!("{}/v1/buckets/b/keys/k", cluster.nodes()[0].url);
     until("the first put", || {
         send_request("PUT", &url, &[], "x").status == 204
@@ -51,21 +52,24 @@ fn a_directory_is_used_again() {
         ..options()
     };
     let path = "/v1/buckets/b/keys/k";
-    let cluster = DevCluster::start(kept.clone()).unwrap();
+    let cluster = DevCluster::start(&RocksEngine, kept.clone()).unwrap();
     let url = format!("{}{path}", cluster.nodes()[1].url);
     until("a put", || {
         send_request("PUT", &url, &[], "kept").status == 204
     });
     cluster.stop().unwrap();
 
-    let error = DevCluster::start(DevOptions {
-        nodes: 4,
-        ..kept.clone()
-    })
+    let error = DevCluster::start(
+        &RocksEngine,
+        DevOptions {
+            nodes: 4,
+            ..kept.clone()
+        },
+    )
     .unwrap_err();
     assert!(error.to_string().contains("found 3 nodes"), "{error}");
 
-    let mut cluster = DevCluster::start(kept).unwrap();
+    let mut cluster = DevCluster::start(&RocksEngine, kept).unwrap();
     let url = format!("{}{path}", cluster.nodes()[2].url);
     until("what was put before", || {
         send_request("GET", &url, &[], "").body == "kept"
@@ -79,7 +83,7 @@ fn a_directory_is_used_again() {
 
 #[test]
 fn impossible_experiments_are_rejected_with_the_reason() {
-    let mut cluster = DevCluster::start(options()).unwrap();
+    let mut cluster = DevCluster::start(&RocksEngine, options()).unwrap();
     let url = format!("{}/v1/cluster/experiment", cluster.nodes()[0].url);
     let asks = std::thread::spawn(move || {
         let json = [("content-type", "application/json")];
@@ -113,11 +117,14 @@ fn impossible_experiments_are_rejected_with_the_reason() {
 #[test]
 fn a_taken_http_port_names_the_flag() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let error = DevCluster::start(DevOptions {
-        nodes: 1,
-        http_port: taken.local_addr().unwrap().port(),
-        ..options()
-    })
+    let error = DevCluster::start(
+        &RocksEngine,
+        DevOptions {
+            nodes: 1,
+            http_port: taken.local_addr().unwrap().port(),
+            ..options()
+        },
+    )
     .unwrap_err();
     let words = error.to_string();
     assert!(
@@ -129,11 +136,14 @@ fn a_taken_http_port_names_the_flag() {
 #[test]
 fn ports_that_overlap_are_named() {
     for (http_port, redis_port) in [(9000, 8999), (9000, 9002)] {
-        let error = DevCluster::start(DevOptions {
-            http_port,
-            redis_port: Some(redis_port),
-            ..options()
-        });
+        let error = DevCluster::start(
+            &RocksEngine,
+            DevOptions {
+                http_port,
+                redis_port: Some(redis_port),
+                ..options()
+            },
+        );
         let words = error.unwrap_err().to_string();
         let last = redis_port + 2;
         let ports = format!("9000 to 9002 and Redis ports {redis_port} to {last} overlap");
@@ -144,7 +154,7 @@ fn ports_that_overlap_are_named() {
 #[test]
 #[ignore = "needs IPv6"]
 fn clients_can_use_loopback_over_ipv4_and_over_ipv6() {
-    let cluster = DevCluster::start(options()).unwrap();
+    let cluster = DevCluster::start(&RocksEngine, options()).unwrap();
     for node in cluster.nodes() {
         for host in ["[::1]", "127.0.0.1"] {
             let url = format!("{}/healthz", node.url.replace("127.0.0.1", host));
@@ -158,7 +168,7 @@ fn clients_can_use_loopback_over_ipv4_and_over_ipv6() {
 
 #[test]
 fn quic_ports_are_outside_the_ephemeral_range() {
-    let cluster = DevCluster::start(options()).unwrap();
+    let cluster = DevCluster::start(&RocksEngine, options()).unwrap();
     for node in cluster.nodes() {
         let address: std::net::SocketAddr = node.quic.parse().unwrap();
         assert!(address.port() < 32_768, "{address}");

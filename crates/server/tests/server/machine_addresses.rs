@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
+use quorate_rocks::RocksEngine;
 use quorate_server::{ConfigError, Machine, NodeConfig, init_with_nodes};
 use tempfile::TempDir;
 
@@ -69,7 +70,7 @@ fn nodes_of_two_clusters_cannot_share_an_address() {
         load(&first, &flags).unwrap().remove(0),
         load(&second, &flags).unwrap().remove(1),
     ];
-    let error = Machine::start(nodes).unwrap_err().to_string();
+    let error = Machine::start(&RocksEngine, nodes).unwrap_err().to_string();
     assert!(error.contains("different clusters"), "{error}");
 }
 
@@ -81,7 +82,7 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
         ("machine_admin_listen", &quorate_tests::free_address()),
         ("http_authentication", "none"),
     ];
-    let nodes = Machine::start(load(&file, &flags).unwrap()).unwrap();
+    let nodes = Machine::start(&RocksEngine, load(&file, &flags).unwrap()).unwrap();
     let own = nodes.nodes()[0].addresses().http.unwrap();
     until("readiness", || status(own, "/readyz?all") == 200);
     let http = nodes.addresses().http.unwrap();
@@ -98,7 +99,9 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
     let (_second_dir, second) = machine();
     let configs = load(&second, &[("machine_http_listen", &http.to_string())]).unwrap();
     let data = configs[0].data_dir.join("db");
-    let error = Machine::start(configs).unwrap_err().to_string();
+    let error = Machine::start(&RocksEngine, configs)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("already in use"), "{error}");
     assert!(!data.exists());
 }
@@ -107,7 +110,7 @@ fn a_machine_address_has_its_own_routes_and_is_exclusive() {
 fn an_address_refuses_connections_while_none_of_its_nodes_runs() {
     let (_dir, file) = machine();
     let flags = [("machine_http_listen", "127.0.0.1:0")];
-    let mut machine = Machine::start(load(&file, &flags).unwrap()).unwrap();
+    let mut machine = Machine::start(&RocksEngine, load(&file, &flags).unwrap()).unwrap();
     let shared = machine.addresses().http.unwrap();
     let own = |position: usize| machine.nodes()[position].addresses().http.unwrap();
     let (first, second) = (own(0), own(1));

@@ -5,14 +5,16 @@ use std::io;
 use quorate_node::{DataLossCause, max_feature_level};
 use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
-use quorate_rocks::{DataLoss, OpenError, Rocks, RocksOptions, SupportedVersions};
-use quorate_storage::{CommitEvent, Storage, StorageError};
+use quorate_storage::disk::{
+    DataLoss, Database, DatabaseOptions, Engine, OpenError, SupportedVersions, is_transient,
+};
+use quorate_storage::{CommitEvent, StorageError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::identity::{self, IdentityError, IdentityRecord};
 use super::reopening;
 use super::shutdown_marker::ShutdownMarker;
-use crate::config::{Durability, ValidatedConfig};
+use crate::config::ValidatedConfig;
 use crate::feature_levels::feature_levels;
 use crate::host::permissions;
 use crate::node::event::{Event, EventSender};
@@ -23,11 +25,12 @@ use crate::start_error::StartError;
 /// written now, for example because the disk is full, it is opened read-only. The database then
 /// reports a failure at once, and is reopened later like any other failed database.
 pub(crate) fn open_storage(
+    engine: &dyn Engine,
     checked: &ValidatedConfig,
     events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
-) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
-    let (mut storage, marker, first) = open_writable_or_read_only(checked, events, queue)?;
+) -> Result<(Box<dyn Database>, ShutdownMarker, Layout), StartError> {
+    let (mut storage, marker, first) = open_writable_or_read_only(engine, checked, events, queue)?;
     revocations::check_file(&checked.config.data_dir)
         .map_err(|reason| load_error(checked, reason))?;
     let events = events.clone();
@@ -43,16 +46,14 @@ fn supported_versions() -> SupportedVersions {
 }
 
 fn open_writable_or_read_only(
+    engine: &dyn Engine,
     checked: &ValidatedConfig,
     events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
-) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
+) -> Result<(Box<dyn Database>, ShutdownMarker, Layout), StartError> {
     let ValidatedConfig { config, sizes, .. } = checked;
-    let options = RocksOptions {
-        durability: match config.durability {
-            Durability::Fsync => quorate_rocks::Durability::Fsync,
-            Durability::Os => quorate_rocks::Durability::Os,
-        },
+    let options = DatabaseOptions {
+        durability: config.durability,
         block_cache_bytes: sizes.block_cache,
         // Randomize the buffer size. Replicas get the same writes, so with equal buffers they would
         // all flush at once.
@@ -62,8 +63,8 @@ fn open_writable_or_read_only(
         compactions_max: sizes.compactions,
         databases_in_process: config.nodes_in_process,
     };
-    let error = match open_writable(checked, options.clone(), events, queue) {
-        Err(error) if quorate_rocks::is_transient(&error.to_string()) => error,
+    let error = match open_writable(engine, checked, options.clone(), events, queue) {
+        Err(error) if is_transient(&error.to_string()) => error,
         result => return result,
     };
     // Discard the events of the database that failed to open.
@@ -73,7 +74,7 @@ fn open_writable_or_read_only(
     let reason = error.to_string();
     // A directory that was never used cannot be opened read-only either. In that case, report the
     // original error.
-    let Ok(mut storage) = Rocks::open_read_only(
+    let Ok(mut storage) = engine.open_read_only(
         &config.data_dir,
         supported_versions(),
         options,
@@ -82,7 +83,7 @@ fn open_writable_or_read_only(
     ) else {
         return Err(error);
     };
-    let Ok(IdentityRecord { first, .. }) = identity::check(&mut storage, checked) else {
+    let Ok(IdentityRecord { first, .. }) = identity::check(&mut *storage, checked) else {
         return Err(error);
     };
     match ShutdownMarker::open_read_only(&config.data_dir, config.durability) {
@@ -92,17 +93,18 @@ fn open_writable_or_read_only(
 }
 
 fn open_writable(
+    engine: &dyn Engine,
     checked: &ValidatedConfig,
-    options: RocksOptions,
+    options: DatabaseOptions,
     events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
-) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
+) -> Result<(Box<dyn Database>, ShutdownMarker, Layout), StartError> {
     let config = &checked.config;
     let committed = events.clone();
     let on_event = Box::new(move |event| {
         committed.push(Event::Commit(event));
     });
-    let mut storage = Rocks::open(
+    let mut storage = engine.open(
         &config.data_dir,
         supported_versions(),
         options,
@@ -114,7 +116,7 @@ fn open_writable(
         tracing::warn!(node = checked.own.name, "{warning}");
     }
     let IdentityRecord { first, created } =
-        identity::check(&mut storage, checked).map_err(|error| match error {
+        identity::check(&mut *storage, checked).map_err(|error| match error {
             IdentityError::Storage(error @ StorageError::Corrupt { .. }) => {
                 load_error(checked, error.to_string())
             }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{NodeStatus, Slowness, Symptom, TrafficStats};
-use quorate_rocks::is_transient;
 use quorate_storage::Stats;
+use quorate_storage::disk::is_transient;
 
 use super::Driver;
 use super::recovery::RecoveryLog;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nix::time::ClockId;
 use quorate_protocol::{LatencyStats, PeerLinkStats};
 use quorate_ring::NodeId;
-use quorate_rocks::Distribution;
+use quorate_storage::disk::Distribution;
 use quorate_transport::PacketCounts;
 
 use super::Driver;

@@ -39,7 +39,7 @@ use quorate_protocol::{
     KeyContent, KeyResponse, PendingHints, Rejection, ReplicaRequest, Request, Response,
 };
 use quorate_ring::NodeSpec;
-use quorate_rocks::Counters;
+use quorate_storage::disk::Counters;
 
 pub(crate) use gateway::GatewayMetrics;
 pub(crate) use http::FrontendStats;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use quorate_rocks::Counters;
+use quorate_storage::disk::Counters;
 
 use super::registry::Registry;
 use super::table::{MICRO, StorageHistogram, or_unknown, scraped};

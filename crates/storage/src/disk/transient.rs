@@ -20,7 +20,7 @@ const TRANSIENT: [Errno; 5] = [
 ];
 
 /// Whether the cause of a failed write, sync or open is transient. `reason` is the message of a
-/// [`CommitEvent::DiskFailed`](quorate_storage::CommitEvent::DiskFailed), an
+/// [`CommitEvent::DiskFailed`](crate::CommitEvent::DiskFailed), an
 /// [`OpenError`](super::OpenError) or an I/O error.
 ///
 /// After a transient failure the database can be closed and opened again. The new open recovers

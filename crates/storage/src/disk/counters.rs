@@ -70,7 +70,7 @@ pub struct Counters {
     /// Committed batches.
     pub commits: AtomicU64,
     /// The total size of the committed batches, as in
-    /// [`Batch::size_bytes`](quorate_storage::Batch::size_bytes).
+    /// [`Batch::size_bytes`](crate::Batch::size_bytes).
     pub commit_bytes: AtomicU64,
     /// The number of syncs, whether or not they were part of a write.
     pub syncs: AtomicU64,
@@ -106,7 +106,9 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub(crate) fn record_write(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
+    /// Records a group write of this many batches, with or without a sync.
+    #[inline]
+    pub fn record_write(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
         self.commits.fetch_add(batches as u64, Ordering::Relaxed);
         self.commit_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.batches_per_write.record(batches as u64);
@@ -117,7 +119,9 @@ impl Counters {
         }
     }
 
-    pub(crate) fn record_sync(&self, took: Duration) {
+    /// Records a sync.
+    #[inline]
+    pub fn record_sync(&self, took: Duration) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.synced_us.record_duration(took);
         let mean = (7 * self.sync_time() + took) / 8;
@@ -126,7 +130,8 @@ impl Counters {
     }
 
     /// Returns the moving average of the sync duration.
-    pub(crate) fn sync_time(&self) -> Duration {
+    #[must_use]
+    pub fn sync_time(&self) -> Duration {
         Duration::from_micros(self.sync_mean_us.load(Ordering::Relaxed))
     }
 }
