@@ -51,7 +51,7 @@ install_missing() {
     has curl || missing+=(curl)
     has openssl || missing+=(openssl)
     has redis-cli || missing+=(redis-tools)
-    if will_run rust; then has qemu-x86_64 || missing+=(qemu-user); fi
+    if will_run processes; then has qemu-x86_64 || missing+=(qemu-user); fi
     if will_run small-disk; then has ip /usr/sbin/ip || missing+=(iproute2); fi
     if will_run lint; then has micromamba shellcheck || missing+=(shellcheck); fi
     if will_run http-api; then java --version &>/dev/null || missing+=(default-jre-headless); fi

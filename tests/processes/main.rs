@@ -106,5 +106,6 @@ mod top;
 mod transfer;
 mod ttl;
 mod updates;
+mod usage;
 mod warning_metrics;
 mod watches;

@@ -2,7 +2,7 @@
 
 /// A rule that is left out. The checker must find a counter-example for each, because otherwise the
 /// model would prove nothing. For four of the rules, it finds one only if another rule is left out,
-/// too (`tests/mutants.rs`).
+/// too (`tests/model/mutants.rs`).
 ///
 /// In the shortest failures below, A, B and C are the replicas, and *d* is the value of the first
 /// put, which A coordinates. The *collector* runs a round of garbage collection.

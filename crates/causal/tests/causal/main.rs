@@ -1,7 +1,6 @@
 //! Tests of the public interface. Most compare it with simple models.
-//!
-//! `allocation` is a program of its own, because it measures the memory of its process.
 
+mod allocation;
 mod context;
 mod diffs;
 mod encoding;

@@ -1,8 +1,7 @@
 //! Tests of the messages and their encoding. `common` has a specimen of each message.
-//!
-//! `allocation` is a program of its own, because it measures the memory of its process.
 
 mod about_certificates;
+mod allocation;
 mod bucket_entries;
 mod common;
 mod decoders;

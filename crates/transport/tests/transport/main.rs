@@ -1,6 +1,4 @@
 //! Tests of connections over real sockets.
-//!
-//! `log` is a program of its own, because threads of other tests would disable its log.
 
 mod audit;
 mod common;
@@ -8,4 +6,5 @@ mod datagrams;
 mod files;
 mod frames;
 mod hostile;
+mod log;
 mod trust;

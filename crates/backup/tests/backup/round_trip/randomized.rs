@@ -20,8 +20,8 @@ use quorate_testing::Cluster;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::missing_keys::missing_only;
-use crate::{Backup, back_up, client_of, repository, resuming};
+use super::missing_keys::missing_only;
+use super::{Backup, back_up, client_of, repository, resuming};
 
 const BUCKET: &str = "b";
 const SMALL_KEYS: usize = 24;

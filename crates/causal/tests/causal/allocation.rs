@@ -1,9 +1,12 @@
 //! The decoders allocate no memory for an announced length before the bytes are there.
 //!
-//! This test needs its own process, because it measures the peak size of the process's address
+//! The test reruns itself in a child process, because it measures the peak size of the address
 //! space.
 
 #![cfg(target_os = "linux")]
+
+use std::env;
+use std::process::Command;
 
 use bytes::Bytes;
 use quorate_causal::{IntervalSet, Record};
@@ -20,6 +23,20 @@ fn peak_bytes() -> u64 {
 
 #[test]
 fn announced_lengths_are_not_allocated() {
+    const CHILD_VARIABLE: &str = "ALLOCATION_TEST_CHILD";
+    if env::var_os(CHILD_VARIABLE).is_some() {
+        return decode_false_lengths();
+    }
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["allocation::announced_lengths_are_not_allocated", "--exact"])
+        .env(CHILD_VARIABLE, "1")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{output:?}");
+}
+
+fn decode_false_lengths() {
     // 2^28 in LEB128. That many siblings would take 16 GiB, and that many intervals 4 GiB.
     let huge = [0x80, 0x80, 0x80, 0x80, 0x01];
     let actor = [1; 16];

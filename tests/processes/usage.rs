@@ -1,4 +1,4 @@
-//! Tests of the binary that need no cluster. The others are in `tests/processes`.
+//! Tests of the binary that need no cluster.
 
 use std::process::Command;
 

@@ -2,7 +2,7 @@
 //! a counter-example if one of them is left out.
 //!
 //! Each test prints the number of its states:
-//! `cargo test --profile checked -p quorate-model --test layouts -- --ignored --nocapture`.
+//! `cargo test --profile checked -p quorate-model layouts:: -- --ignored --nocapture`.
 
 use quorate_model::layouts::amnesia::{self, CheckedProperty};
 use quorate_model::layouts::transition::{Bounds, Defect};

@@ -2,7 +2,7 @@
 //! and each defect breaks them.
 //!
 //! Each test prints its numbers of states and its traces:
-//! `cargo test --profile checked -p quorate-model --test consensus -- --ignored --nocapture`.
+//! `cargo test --profile checked -p quorate-model consensus:: -- --ignored --nocapture`.
 
 use std::time::Instant;
 

@@ -2,7 +2,7 @@
 //! rules is needed.
 //!
 //! Each test prints its numbers of states and its traces:
-//! `cargo test --profile checked -p quorate-model --test fencing -- --include-ignored --nocapture`.
+//! `cargo test --profile checked -p quorate-model fencing:: -- --include-ignored --nocapture`.
 
 use std::fmt::Debug;
 use std::hash::Hash;

@@ -6,7 +6,7 @@ use quorate_crdt::{Operation, Value};
 use quorate_protocol::Options;
 use quorate_testing::Cluster;
 
-use crate::{Backup, TIMEOUT, client_of};
+use super::{Backup, TIMEOUT, client_of};
 
 #[tokio::test]
 #[ignore = "slow"]

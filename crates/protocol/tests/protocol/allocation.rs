@@ -1,15 +1,17 @@
 //! The decoder allocates no memory for an announced length before the bytes are there.
 //!
-//! This test needs its own process, because it measures the peak size of the process's address
+//! The test reruns itself in a child process, because it measures the peak size of the address
 //! space.
 
 #![cfg(target_os = "linux")]
 
-#[path = "protocol/common/mod.rs"]
-mod common;
+use std::env;
+use std::process::Command;
 
 use bytes::Bytes;
 use quorate_protocol::{Message, decode_value};
+
+use crate::common;
 
 fn peak_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -24,6 +26,24 @@ fn peak_bytes() -> u64 {
 #[test]
 #[ignore = "slow"]
 fn announced_lengths_are_not_allocated() {
+    const CHILD_VARIABLE: &str = "ALLOCATION_TEST_CHILD";
+    if env::var_os(CHILD_VARIABLE).is_some() {
+        return decode_false_lengths();
+    }
+    let output = Command::new(env::current_exe().unwrap())
+        .args([
+            "allocation::announced_lengths_are_not_allocated",
+            "--exact",
+            "--ignored",
+        ])
+        .env(CHILD_VARIABLE, "1")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{output:?}");
+}
+
+fn decode_false_lengths() {
     // The false lengths of a string, bytes, an array, a map and an extension, each of 4 GiB.
     let huge = [0xdb, 0xc6, 0xdd, 0xdf, 0xc9].map(|marker| [marker, 0xff, 0xff, 0xff, 0xff]);
     let before = peak_bytes();

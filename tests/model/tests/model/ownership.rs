@@ -2,7 +2,7 @@
 //! assumptions hold, each exception allows two owners, and each part of the algorithm is needed.
 //!
 //! Each test prints its numbers of states and its traces:
-//! `cargo test --profile checked -p quorate-model --test ownership -- --ignored --nocapture`.
+//! `cargo test --profile checked -p quorate-model ownership:: -- --ignored --nocapture`.
 
 use quorate_model::layouts::explore;
 use quorate_model::ownership::{Bounds, CheckedProperty, Defect, Exception};

@@ -3,7 +3,7 @@
 //! pairs, so a violation needs both rules of a pair to be left out.
 //!
 //! Each test prints the number of states visited:
-//! `cargo test --profile checked -p quorate-model --test mutants -- --ignored --nocapture`.
+//! `cargo test --profile checked -p quorate-model mutants:: -- --ignored --nocapture`.
 //! `examples/explore.rs` prints a counter-example step by step, given `without=DEFECT` and the
 //! bounds from this file.
 

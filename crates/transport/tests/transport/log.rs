@@ -1,14 +1,16 @@
-//! The log messages about rejected peers. This test has its own binary, because `tracing` remembers
-//! for each call site whether there is a subscriber. Threads of other tests would disable this one.
+//! The log messages about rejected peers.
+//!
+//! The test reruns itself in a child process, because `tracing` remembers for each call site
+//! whether there is a subscriber. Threads of other tests would disable this one.
 
-#[path = "transport/common/mod.rs"]
-mod common;
-
+use std::env;
 use std::io::Write;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use common::{CLUSTER, alpn, calm, client, pair, raw_client, rejected, run};
 use quorate_transport::CertificateAuthority;
+
+use crate::common::{self, CLUSTER, alpn, calm, client, pair, raw_client, rejected, run};
 
 /// Collects the log messages of this thread.
 #[derive(Clone, Default)]
@@ -26,6 +28,23 @@ impl Write for Log {
 
 #[test]
 fn a_rejected_peer_is_logged_once_with_a_reason() {
+    const CHILD_VARIABLE: &str = "LOG_TEST_CHILD";
+    if env::var_os(CHILD_VARIABLE).is_some() {
+        return reject_peers_and_check_the_log();
+    }
+    let output = Command::new(env::current_exe().unwrap())
+        .args([
+            "log::a_rejected_peer_is_logged_once_with_a_reason",
+            "--exact",
+        ])
+        .env(CHILD_VARIABLE, "1")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{output:?}");
+}
+
+fn reject_peers_and_check_the_log() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()

@@ -6,7 +6,7 @@ use quorate_backup::{KeySelection, RestoreOptions};
 use quorate_client::{Consistency, Kind};
 use quorate_testing::Cluster;
 
-use crate::{Backup, client_of};
+use super::{Backup, client_of};
 
 pub(crate) fn missing_only(keys: &[&str], prefixes: &[&str]) -> RestoreOptions {
     let selection = KeySelection {

@@ -2,7 +2,7 @@
 //!
 //! All tests together take about a minute of CPU time. Use `examples/explore.rs` for larger bounds.
 //! Each test prints the number of its states:
-//! `cargo test --profile checked -p quorate-model --test holds -- --ignored --nocapture`.
+//! `cargo test --profile checked -p quorate-model holds:: -- --ignored --nocapture`.
 
 use std::time::Duration;
 

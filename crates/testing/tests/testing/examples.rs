@@ -6,19 +6,19 @@ use quorate_client::Error;
 use quorate_testing::Cluster;
 
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../client/examples/cart.rs"]
+#[path = "../../../client/examples/cart.rs"]
 mod cart;
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../client/examples/feature_flags.rs"]
+#[path = "../../../client/examples/feature_flags.rs"]
 mod feature_flags;
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../client/examples/page_views.rs"]
+#[path = "../../../client/examples/page_views.rs"]
 mod page_views;
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../client/examples/presence.rs"]
+#[path = "../../../client/examples/presence.rs"]
 mod presence;
 #[allow(dead_code, unreachable_pub)]
-#[path = "../../client/examples/sessions.rs"]
+#[path = "../../../client/examples/sessions.rs"]
 mod sessions;
 
 #[test]

@@ -5,7 +5,7 @@ use quorate_client::{Client, Kind, RejectionKind};
 use quorate_protocol::{BucketAction, RestorePhase, SupersededGenerations};
 use quorate_testing::Cluster;
 
-use crate::{Backup, client_of, repository, resuming};
+use super::{Backup, client_of, repository, resuming};
 
 const COUNTERS: [&str; 4] = ["k1", "k2", "k3", "k4"];
 

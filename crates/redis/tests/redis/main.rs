@@ -1,0 +1,4 @@
+//! Tests of the command table and the wire format.
+
+mod commands;
+mod reader;
