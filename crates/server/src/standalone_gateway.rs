@@ -56,7 +56,7 @@ impl StandaloneGateway {
     /// # Errors
     ///
     /// [`StartError`] if the certificate for HTTPS cannot be used, or an address is in use.
-    pub async fn start(mut config: FrontendConfig) -> Result<Self, StartError> {
+    pub fn start(mut config: FrontendConfig) -> Result<Self, StartError> {
         let tls = config
             .load_tls("`quorate gateway` flags".as_ref())?
             .map(Arc::new);

@@ -46,9 +46,7 @@ impl GatewayArgs {
         runtime::block_on(async move {
             let mut stop = std::pin::pin!(runtime::stop_signal()?);
             let mut reload = runtime::reload_signal()?;
-            let mut gateway = StandaloneGateway::start(config)
-                .await
-                .map_err(Failure::new)?;
+            let mut gateway = StandaloneGateway::start(config).map_err(Failure::new)?;
             let addresses = gateway.addresses();
             info!(
                 http = addresses.http.map(tracing::field::display),
