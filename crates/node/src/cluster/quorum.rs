@@ -259,16 +259,16 @@ impl QuorumSpec {
             .iter()
             .filter(|group| group.count_responses(&responded) < group.need);
         let first = incomplete.clone().next()?;
-        let members = incomplete.flat_map(|group| {
-            group
-                .members
-                .iter()
-                .map(|node| (*node, responded(*node, group.regional)))
-        });
+        let mut members = SmallMap::new();
+        for group in incomplete {
+            for node in &group.members {
+                members.insert(*node, responded(*node, group.regional));
+            }
+        }
         Some(QuorumShortfall {
             needed: first.need as u32,
             responded: first.count_responses(&responded) as u32,
-            members: members.collect(),
+            members,
         })
     }
 
