@@ -257,10 +257,12 @@ build_release() {
     [ $code -eq 0 ] && printf '%s\n' "$dir/quorate"
 }
 
+# Cargo's arguments for all tests of the longer tiers.
+readonly all_tests=(--locked --workspace --features long-tests)
+
 # Builds the binaries with optimisation and runtime checks. Selecting tests too enables the same
-# features as in `cargo test`, so that no crate is compiled twice. Arguments go to cargo.
-# shellcheck disable=SC2120
-build_checked() { cargo build --locked --profile checked --bins --test seeds "$@"; }
+# features as in `cargo test`, so that no crate is compiled twice.
+build_checked() { cargo build "${all_tests[@]}" --profile checked --bins --test seeds; }
 
 # Prints the path of the binary in QUORATE_BINARY. If that is not set, builds the release binary
 # with these arguments for cargo.

@@ -111,6 +111,7 @@ pub(crate) fn write_certificate(dir: &Path) {
     fs::write(dir.join("https.pem"), key.cert.pem()).expect("a writable directory");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs curl"]
 fn https_needs_a_token_and_replaces_its_certificate_while_it_runs() {

@@ -162,6 +162,7 @@ fn the_outcome_is_unknown_if_the_client_disconnects_first() {
     }));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_trace_log_has_no_secrets_and_only_bounded_lines() {

@@ -75,6 +75,7 @@ fn create(cluster: &Cluster, storage: &ObjectStorage) -> Command {
     create
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs moto, an S3 server"]
 fn a_backup_survives_the_loss_of_the_whole_cluster() {
@@ -177,6 +178,7 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
     assert!(compared > 500, "{compared} keys");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
@@ -231,6 +233,7 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
 }
 
 /// The owner of the directory can put symbolic links there, and root must not follow them.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs root"]
 fn a_backup_as_root_uses_the_rights_of_the_directory_owner() {
@@ -308,6 +311,7 @@ fn a_restore_selects_the_latest_backup_up_to_a_given_time() {
     assert_eq!(found.text().trim(), "second");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "waits for half a minute of retries"]
 fn backup_failures_with_a_node_down_are_isolated_per_bucket() {

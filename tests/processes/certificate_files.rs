@@ -155,6 +155,7 @@ fn company(key: &str) -> tempfile::TempDir {
     dir
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs openssl"]
 fn an_intermediate_ca_works_with_init_enroll_issue_and_renew() {
@@ -176,6 +177,7 @@ fn an_intermediate_ca_works_with_init_enroll_issue_and_renew() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs openssl"]
 fn certificates_signed_elsewhere_need_no_ca_key() {

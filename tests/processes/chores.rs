@@ -142,6 +142,7 @@ fn a_ttl_tells_missing_keys_from_lasting_ones() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_large_bucket_is_estimated_from_some_partitions() {

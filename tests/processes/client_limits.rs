@@ -146,6 +146,7 @@ fn probes_and_other_tokens_work_at_the_connection_limit() {
     assert_named(&mut cluster, "connections");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn per_credential_share_is_configurable_for_all_protocols() {
@@ -168,6 +169,7 @@ fn per_credential_share_is_configurable_for_all_protocols() {
     assert_eq!([http.len(), redis.len(), quic.len()], [4; 3]);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn commands_and_other_certificates_work_at_the_quic_connection_limit() {
@@ -188,6 +190,7 @@ fn commands_and_other_certificates_work_at_the_quic_connection_limit() {
     assert_named(&mut cluster, "connections");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_certificate_has_the_rate_limit_of_a_token() {
@@ -214,6 +217,7 @@ fn redis_write(key: &str, command: &str, reply_bytes_max: u32) -> Request {
     Request::Write(write)
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_pop_is_rejected_without_effect_if_the_response_memory_is_full() {

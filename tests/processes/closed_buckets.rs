@@ -53,6 +53,7 @@ fn back_up_carts(cluster: &Cluster) -> String {
     restore
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn no_interface_serves_a_bucket_until_its_restore_is_complete() {
@@ -122,6 +123,7 @@ fn no_interface_serves_a_bucket_until_its_restore_is_complete() {
     assert_eq!(run(&cluster, 0, "list carts").text(), "ada\nbob\n");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_abandoned_restore_is_dropped_or_opened_for_good() {

@@ -31,6 +31,7 @@ fn bucket_mistakes_fail_with_a_safe_hint() {
     assert_eq!(run(&cluster, 0, "set get tags k"), "a\n");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn joining_nodes_can_be_given_by_name() {

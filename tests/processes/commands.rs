@@ -167,6 +167,7 @@ fn a_key_is_put_read_resolved_and_deleted() {
     );
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn directories_are_imported_once_and_verified() {
@@ -391,6 +392,7 @@ fn check_config_hides_passwords_in_urls() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_node_that_cannot_start_reports_the_reason() {
@@ -449,6 +451,7 @@ fn a_node_that_cannot_start_reports_the_reason() {
     assert_eq!(cluster.ok(&["get", "b", "k"]).stdout, b"v");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_node_stops_on_either_signal_even_while_it_waits_for_others() {

@@ -106,6 +106,7 @@ fn status_over_http(cluster: &Cluster, grant: &str) -> String {
     status().body_mut().read_to_string().unwrap()
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn compaction_preserves_values_and_clears_the_size_limit_notice() {

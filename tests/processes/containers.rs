@@ -73,6 +73,7 @@ fn is_at_rest(cluster: &Cluster) -> bool {
     progress.code == Some(0) && progress.json()["stage"] == "done"
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
@@ -156,6 +157,7 @@ fn await_pod(address: &str) {
     }));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_pod_with_several_nodes_joins_as_one_machine_and_survives_a_lost_volume() {

@@ -82,6 +82,7 @@ fn crdts_are_changed_and_shown() {
 }
 
 /// An import sets each counter to the exported value. So it can be repeated.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn crdt_buckets_are_exported_and_imported() {

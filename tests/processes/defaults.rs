@@ -122,6 +122,7 @@ fn node_and_machine_ports_require_a_token() {
     assert_only_copy(cluster.dir(), &file, &token);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs curl"]
 fn init_prints_a_command_that_works_but_not_the_token() {
@@ -146,6 +147,7 @@ fn init_prints_a_command_that_works_but_not_the_token() {
     run(&cluster, 0, "put cart ada milk");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn the_revoked_first_token_stays_revoked() {
@@ -209,6 +211,7 @@ fn start_gateway(cluster: &Cluster, name: &str, roles: &str) -> (Process, String
     (process, http, redis)
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_gateway_requires_tokens_and_exits_if_it_cannot_check_them() {
@@ -241,6 +244,7 @@ fn a_missing_bucket_is_reported_with_a_command_that_creates_it() {
     assert_eq!(put().0, 204);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_creation_hides_no_acknowledged_put() {
@@ -275,6 +279,7 @@ fn a_creation_hides_no_acknowledged_put() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn data_of_an_earlier_release_requires_both_settings() {
@@ -317,6 +322,7 @@ fn data_of_an_earlier_release_requires_both_settings() {
 }
 
 /// A machine that has grown has nodes of different ages.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn one_node_with_old_data_keeps_its_whole_machine_from_starting() {
@@ -334,6 +340,7 @@ fn one_node_with_old_data_keeps_its_whole_machine_from_starting() {
     assert!(before == read_tree(&cluster.data_dir(1)), "node-1 has run");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn new_nodes_restart_without_explicit_settings() {

@@ -154,6 +154,7 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
     assert!(gone.stderr.contains("quorate dev"), "{gone:?}");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn the_cli_ignores_a_killed_dev_cluster_and_its_data_is_kept() {
@@ -201,6 +202,7 @@ fn the_cli_ignores_a_killed_dev_cluster_and_its_data_is_kept() {
     assert!(second.ended(Duration::from_secs(20)).success());
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn latency_between_regions_is_simulated() {
@@ -280,6 +282,7 @@ fn latency_between_regions_is_simulated() {
 }
 
 /// The latency makes the nodes slow to connect.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_dev_cluster_serves_puts_once_it_has_printed_its_addresses() {

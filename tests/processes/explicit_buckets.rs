@@ -107,6 +107,7 @@ fn a_stray_write_does_not_break_a_restore_after_a_drop() {
     assert_eq!(redis.call(&["SET", "k", "new"]), "+OK");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn without_auto_creation_automatic_buckets_are_written_backed_up_restored_and_imported() {

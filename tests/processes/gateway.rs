@@ -18,6 +18,7 @@ fn put(address: &str, key: &str, token: Option<&str>) -> u16 {
     reply.map_or(0, |reply| reply.status().as_u16())
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_gateway_survives_the_failure_of_nodes() {
@@ -82,6 +83,7 @@ fn a_gateway_checks_the_tokens_of_its_clients() {
     assert_eq!(put(&address, "ada", Some(&token)), 503);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_gateway_and_a_node_are_ready_only_while_they_can_serve() {

@@ -40,6 +40,7 @@ fn works(cluster: &Cluster, endpoint: &str, key: &str) {
 
 /// After the move, one node is reached by a host name, and the other over IPv6. The layout contains
 /// neither address.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs IPv6"]
 fn nodes_with_new_addresses_are_found_over_ipv6() {
@@ -87,6 +88,7 @@ fn nodes_with_new_addresses_are_found_over_ipv6() {
 
 /// All nodes have moved, so no address in the layout is valid. They find each other through their
 /// seeds.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn nodes_find_each_other_by_seeds_after_all_have_moved() {

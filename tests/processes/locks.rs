@@ -73,6 +73,7 @@ fn a_command_gets_the_lock_its_token_and_signals() {
     assert!(token(next.text()) > token(&holder.stdout()));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn no_process_of_a_command_outlives_its_holder_or_its_lease() {
@@ -88,6 +89,7 @@ fn no_process_of_a_command_outlives_its_holder_or_its_lease() {
     assert_eq!(holder.ended(WAIT_MAX).code(), Some(5), "{}", holder.log());
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_lock_loss_detected_at_release_sets_the_exit_code() {
@@ -104,6 +106,7 @@ fn a_lock_loss_detected_at_release_sets_the_exit_code() {
     assert_eq!(holder.ended(WAIT_MAX).code(), Some(5), "{}", holder.log());
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn the_first_try_lock_after_a_dead_holders_lease_succeeds() {
@@ -114,6 +117,7 @@ fn the_first_try_lock_after_a_dead_holders_lease_succeeds() {
     cluster.ok(&["lock", "locks", "k", "--timeout", "0", "--", "true"]);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn waiters_are_served_in_arrival_order() {
@@ -140,6 +144,7 @@ fn waiters_are_served_in_arrival_order() {
     assert!(tokens.is_sorted(), "{tokens:?}");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs GNU env"]
 fn a_waiter_that_a_signal_ends_leaves_the_queue() {
@@ -176,6 +181,7 @@ fn a_waiter_that_a_signal_ends_leaves_the_queue() {
     assert!(waiter.ended(WAIT_MAX).success(), "{}", waiter.log());
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs timeout and setsid"]
 fn a_lost_lease_stops_a_wrapped_command() {
@@ -189,6 +195,7 @@ fn a_lost_lease_stops_a_wrapped_command() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "needs timeout and setsid"]
 fn killing_the_holder_stops_a_wrapped_command() {

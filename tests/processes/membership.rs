@@ -77,6 +77,7 @@ fn a_restart_waits_while_the_cluster_grows_from_one_node() {
 /// The cluster grows from three nodes to six. Then the first three leave. During each change one
 /// node is killed. No strict read misses an acknowledged write, no write is lost, and only requests
 /// to the killed process fail.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_cluster_grows_and_shrinks_under_load() {
@@ -299,6 +300,7 @@ fn a_dead_node_is_replaced_by_a_new_one() {
 }
 
 /// Changes of weights and zones do not interrupt requests, even requests that need every replica.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn changes_of_weights_and_zones_interrupt_no_request() {

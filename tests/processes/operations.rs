@@ -84,6 +84,7 @@ fn lines_about(process: &Process, id: &str) -> Vec<Value> {
     lines.map(parse).collect()
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
@@ -155,6 +156,7 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn slow_requests_are_logged_without_keys_and_with_a_limit() {
@@ -190,6 +192,7 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
     cluster.node(1).stop(Duration::from_secs(20));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn invalid_log_settings_are_rejected() {
@@ -221,6 +224,7 @@ fn invalid_log_settings_are_rejected() {
     assert!(wrong.stderr.contains("json"), "{wrong:?}");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_dev_cluster_can_log_json() {
@@ -253,6 +257,7 @@ fn a_dev_cluster_can_log_json() {
     dev.stop(Duration::from_secs(20));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_too_low_limit_on_open_files_is_rejected() {
@@ -278,6 +283,7 @@ fn a_too_low_limit_on_open_files_is_rejected() {
     node.stop(Duration::from_secs(20));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn completions_and_manual_pages_are_generated() {

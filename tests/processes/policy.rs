@@ -239,6 +239,7 @@ fn polling_nonexistent_buckets_under_fake_names_does_not_block_publishers() {
     assert_offender(&cluster, "tenant-quic", "notification backlogs");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_operator_overrides_buckets_that_block_a_change() {

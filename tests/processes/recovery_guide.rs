@@ -161,6 +161,7 @@ fn administer_from_archive(offsite: &Path) {
     await_done(&cluster, 3);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow, and needs curl"]
 fn the_archive_and_the_backups_recover_a_cluster_without_founders() {
@@ -231,6 +232,7 @@ fn a_restore_reports_that_it_found_no_credentials() {
     assert_says(&run(&cluster, 1, &restore), "no credentials found");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_interrupted_restore_reports_changed_settings_and_how_to_resume() {

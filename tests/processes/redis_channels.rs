@@ -37,6 +37,7 @@ fn listings(cluster: &Cluster) -> i64 {
     cluster.metric(1, name).unwrap_or(0)
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn nested_prefixes_stay_within_the_memory_of_their_client() {
@@ -54,6 +55,7 @@ fn nested_prefixes_stay_within_the_memory_of_their_client() {
     assert!(growth < 200, "{growth} MiB");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn expensive_patterns_delay_only_their_own_credential() {
@@ -74,6 +76,7 @@ fn expensive_patterns_delay_only_their_own_credential() {
     assert!(sent < 15_000_000, "the message has waited for {sent} bytes");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn credentials_behind_one_proxy_have_their_own_budgets() {
@@ -87,6 +90,7 @@ fn credentials_behind_one_proxy_have_their_own_budgets() {
     greedy.wait_for_close();
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn patterns_with_the_same_prefix_share_their_listings() {
@@ -102,6 +106,7 @@ fn patterns_with_the_same_prefix_share_their_listings() {
     );
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_subscription_stops_reading_if_its_client_leaves_or_loses_its_token() {
@@ -129,6 +134,7 @@ fn a_subscription_stops_reading_if_its_client_leaves_or_loses_its_token() {
 }
 
 /// The first token pays for the reads of the watch. Without it, no notification would come.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_subscriber_is_closed_if_the_token_of_its_subscription_is_revoked() {
@@ -177,6 +183,7 @@ fn names_and_events_stay_within_their_database() {
     assert_eq!(owner.reply(), format!("*3 message {secret} own"));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_keyspace_notification_pattern_delivers_events_or_is_rejected() {

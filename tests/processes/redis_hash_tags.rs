@@ -46,6 +46,7 @@ fn transfer(client: &mut RedisClient, way: usize) -> bool {
     reply != "*-1"
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn transfers_within_a_hash_tag_are_atomic_and_never_lost() {
@@ -84,6 +85,7 @@ fn transfers_within_a_hash_tag_are_atomic_and_never_lost() {
     assert_eq!(call(&mut connect(1), "MGET {t}a {t}b"), "*2 -270 270");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn exec_writes_to_no_hash_tag_if_a_watched_key_changed() {
@@ -146,6 +148,7 @@ fn watch_detects_a_key_that_was_created_and_deleted() {
     assert_eq!(call(&mut client, "GET {k}:claims"), "6");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn watch_notices_a_new_key_that_a_flush_removes() {
@@ -171,6 +174,7 @@ fn watch_notices_a_new_key_that_a_flush_removes() {
 }
 
 /// Symfony's cache does this, because it expects Redis Cluster.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_script_can_catch_the_error_for_a_second_hash_tag() {
@@ -192,6 +196,7 @@ fn a_script_can_catch_the_error_for_a_second_hash_tag() {
     assert_eq!(call(&mut client, "GET b"), "kept");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn accessing_a_second_hash_tag_stores_nothing() {
@@ -210,6 +215,7 @@ fn accessing_a_second_hash_tag_stores_nothing() {
     assert_eq!(pipeline(&mut client, &lines), "*1 2");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_connection_keeps_its_order_within_a_hash_tag() {
@@ -234,6 +240,7 @@ fn a_connection_keeps_its_order_within_a_hash_tag() {
 }
 
 /// A prefix in braces gives all keys of an application one hash tag.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn commands_that_exceed_the_batch_limits_are_split() {
@@ -277,6 +284,7 @@ fn commands_that_exceed_the_batch_limits_are_split() {
     assert_eq!(call(&mut client, "DBSIZE"), ":0");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn multi_key_commands_keep_their_guarantees_with_large_values() {

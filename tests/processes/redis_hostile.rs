@@ -39,6 +39,7 @@ fn repeated<'a>(first: &[&'a str], last: &'a str, times: usize) -> Vec<&'a str> 
     [first, &vec![last; times]].concat()
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn replies_are_counted_before_they_are_built() {
@@ -71,6 +72,7 @@ fn replies_are_counted_before_they_are_built() {
     assert!(peak_mib(&mut cluster) - before < GROWTH_MIB_MAX);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
@@ -102,6 +104,7 @@ fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
     assert!(replies[4].starts_with("-EXECABORT"));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn bytes_created_by_setrange_count_as_request_bytes() {
@@ -125,6 +128,7 @@ fn bytes_created_by_setrange_count_as_request_bytes() {
     assert!(info.contains("cmdstat_setrange:calls=7,"), "{info}");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn keys_rejects_patterns_that_are_too_expensive() {
@@ -140,6 +144,7 @@ fn keys_rejects_patterns_that_are_too_expensive() {
     assert!(reply.contains("too expensive"), "{reply}");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn scripts_cannot_crash_the_node_or_call_internal_commands() {
@@ -179,6 +184,7 @@ fn scripts_cannot_crash_the_node_or_call_internal_commands() {
 }
 
 /// Each generated request names one large value many times, or many small parts.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn generated_requests_of_all_three_interfaces_take_bounded_memory() {

@@ -33,6 +33,7 @@ fn eval(script: &str, key: &str) -> Vec<u8> {
 
 /// One lookup of the bucket and one write for each `SET` make 400 requests. A second lookup under
 /// the lock would make 600. It would also form a lock convoy, in which the last writes time out.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn writes_that_wait_for_a_new_bucket_do_not_look_it_up_again() {
@@ -45,6 +46,7 @@ fn writes_that_wait_for_a_new_bucket_do_not_look_it_up_again() {
     assert!(count < 500, "{count} requests for 200 writes");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
@@ -76,6 +78,7 @@ fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
     );
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
@@ -95,6 +98,7 @@ fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
     });
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn scripts_succeed_on_a_key_contended_by_all_nodes() {
@@ -143,6 +147,7 @@ fn scripts_succeed_on_a_key_contended_by_all_nodes() {
     assert!(numbers.into_iter().eq(1..=replies.len()));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_setting_turns_scripts_off() {
@@ -151,6 +156,7 @@ fn a_setting_turns_scripts_off() {
     assert!(reply.contains("redis_scripts"), "{reply}");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn concurrent_renames_have_one_winner_and_accurate_replies() {
@@ -179,6 +185,7 @@ fn concurrent_renames_have_one_winner_and_accurate_replies() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_scan_lists_each_key_once_and_any_node_continues_it() {
@@ -238,6 +245,7 @@ fn a_script_sees_the_expiries_that_are_stored() {
     assert_eq!(client.call(&["GET", "past"]), "1");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn reads_succeed_while_a_full_disk_rejects_writes() {

@@ -47,6 +47,7 @@ fn miss_writes(settings: impl Fn(u16, &mut Command)) -> Cluster {
     cluster
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_node_that_lacks_writes_fails_both_checks() {
@@ -59,6 +60,7 @@ fn a_node_that_lacks_writes_fails_both_checks() {
     assert!(keys_on_node_3(&cluster) < KEYS);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_restarted_node_passes_under_constant_writes_once_it_has_caught_up() {
@@ -96,6 +98,7 @@ fn differing_settings_are_unhealthy_but_do_not_block_restarts() {
     assert_says(&status, "false on node-2");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn removed_replicas_are_unhealthy_until_the_replication_factor_is_lowered() {

@@ -91,6 +91,7 @@ async fn clients_use_the_nearest_region_or_their_own_and_return_to_it() {
     assert_eq!(coordinators(&nearest).await.unwrap(), ["node-3"]);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_gateway_reports_region_failover_or_stays_in_its_region() {

@@ -48,6 +48,7 @@ pub(crate) fn assert_removed(cluster: &Cluster, node: u16) {
     assert!(is_disconnected);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_removed_node_is_rejected_until_it_is_enrolled_again() {

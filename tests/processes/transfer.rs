@@ -120,6 +120,7 @@ fn an_export_can_be_imported_unchanged() {
 
 /// The nodes accept the first sibling of the line and reject the second. So the old value must
 /// stay.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_skipped_line_removes_nothing() {
@@ -145,6 +146,7 @@ fn a_skipped_line_removes_nothing() {
 }
 
 /// An import replaces all siblings of a key in one step, even if the bucket allows fewer siblings.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_import_restores_siblings_beyond_the_limit() {
@@ -210,6 +212,7 @@ fn an_import_restores_siblings_beyond_the_limit() {
     assert_eq!(cluster.ok(&["get", "l", "k"]).text(), "before");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_bucket_is_listed_while_a_node_is_down() {
@@ -281,6 +284,7 @@ fn a_bucket_is_listed_while_a_node_is_down() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_interrupted_import_is_run_again() {
@@ -326,6 +330,7 @@ fn an_interrupted_import_is_run_again() {
 }
 
 /// An export contains the properties of its bucket, and an import creates the bucket with them.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_import_recreates_the_bucket_with_its_properties() {
@@ -367,6 +372,7 @@ fn an_import_recreates_the_bucket_with_its_properties() {
 }
 
 /// The keys of a group are in the partition of their group, also after an import.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_bucket_with_groups_is_listed_exported_and_imported() {
@@ -403,6 +409,7 @@ fn a_bucket_with_groups_is_listed_exported_and_imported() {
 }
 
 /// Only the first node has the put, and it is down while the others create the bucket.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_put_hidden_by_bucket_creation_is_reported_and_can_be_exported() {
@@ -442,6 +449,7 @@ fn a_put_hidden_by_bucket_creation_is_reported_and_can_be_exported() {
 }
 
 /// One node cannot have two replicas, so it rejects `n=2`. The import takes over the kind.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_import_skips_bucket_properties_that_the_cluster_rejects() {
@@ -458,6 +466,7 @@ fn an_import_skips_bucket_properties_that_the_cluster_rejects() {
 
 /// A value that does not expire has no `expires` in an export. The `ttl` of its bucket, which the
 /// import creates again, does not apply to it.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
@@ -491,6 +500,7 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
     assert_eq!(import(), 0, "the keys already have these values");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn two_imports_at_the_same_time_store_everything_once() {
@@ -527,6 +537,7 @@ fn two_imports_at_the_same_time_store_everything_once() {
 
 /// The output goes to a file that cannot grow beyond some size. A listing suggests `--after`, which
 /// continues with the first key that is missing there. An export has to be repeated.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn no_key_is_skipped_after_a_full_disk() {
@@ -558,6 +569,7 @@ fn no_key_is_skipped_after_a_full_disk() {
 }
 
 /// Keys cannot control the terminal of an operator, and cannot look like other keys.
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn each_key_is_one_line_without_control_characters() {

@@ -35,6 +35,7 @@ fn the_binary_prints_its_version_and_its_commands() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[cfg(all(target_os = "linux", target_feature = "sse4.2"))]
 #[ignore = "needs qemu-user"]

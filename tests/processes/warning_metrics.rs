@@ -54,6 +54,7 @@ fn a_misconfigured_node_shows_in_the_metrics_until_it_is_fixed() {
     assert!((before_s..=now_s()).contains(&clock_s.unwrap()));
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_warning_is_exported_while_status_reports_it() {

@@ -21,6 +21,7 @@ fn problem(text: &str) -> (u64, String) {
     )
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_mirror_serves_reads_while_the_cluster_is_down() {
@@ -81,6 +82,7 @@ fn the_command_prints_each_change() {
     printed(&json, &lines);
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_prefix_with_too_many_keys_ends_its_watch() {
@@ -113,6 +115,7 @@ fn a_prefix_with_too_many_keys_ends_its_watch() {
     assert_eq!(watch.stdout(), "");
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_stream_needs_a_token_that_may_read_its_bucket() {
@@ -144,6 +147,7 @@ fn a_stream_needs_a_token_that_may_read_its_bucket() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
@@ -190,6 +194,7 @@ fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
     );
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_stream_reports_a_drop_and_is_closed_when_its_frontend_stops() {
@@ -216,6 +221,7 @@ fn a_stream_reports_a_drop_and_is_closed_when_its_frontend_stops() {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_watch_ends_with_503_if_its_node_is_cut_off() {
@@ -237,6 +243,7 @@ fn a_watch_ends_with_503_if_its_node_is_cut_off() {
     subscriber.wait_for_close();
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn a_watch_does_not_report_keys_as_absent_while_all_primaries_are_down() {

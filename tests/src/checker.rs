@@ -6,17 +6,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use quorate_sim::history::{Kind, Operation};
 use quorate_sim::oracle;
 
 use crate::clients::{Client, Quorums, REPLICAS, Recorder};
+pub use crate::process::BOUND;
 use crate::process::wait_until;
-
-/// How long a cluster may take to converge after all faults have ended. It takes a second; a busy
-/// machine takes longer.
-pub const BOUND: Duration = Duration::from_secs(60);
 
 /// Stops the clients on drop, even if the thread that waits for them has panicked.
 #[derive(Debug)]

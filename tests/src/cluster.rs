@@ -9,11 +9,10 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::binary::{CommandOutput, quorate_command, run};
-use crate::checker::BOUND;
 use crate::http;
 use crate::open::{OPEN_SETTINGS, remove_first_token, without_open_settings};
 use crate::ports::{free_address, free_base_port};
-use crate::process::{Process, wait_until};
+use crate::process::{BOUND, Process, wait_until};
 
 /// A cluster whose nodes are processes. Dropping it ends them. It is [open](OPEN_SETTINGS),
 /// unless [`Cluster::init_with_defaults`] has created it.

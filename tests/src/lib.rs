@@ -6,13 +6,17 @@
 //! test panics. Every wait has a bound.
 
 mod binary;
+#[cfg(feature = "full")]
 pub mod changes;
+#[cfg(feature = "full")]
 pub mod checker;
+#[cfg(feature = "full")]
 pub mod clients;
 mod cluster;
 pub mod disk;
 mod first_level;
 pub mod marks;
+#[cfg(feature = "full")]
 pub mod nemesis;
 pub mod network;
 pub mod object_storage;
@@ -20,6 +24,7 @@ mod open;
 mod ports;
 mod process;
 mod redis;
+#[cfg(feature = "full")]
 pub mod release;
 
 pub use binary::{CommandOutput, built_quorate, quorate, quorate_command, run};

@@ -9,6 +9,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process};
 
+/// How long a cluster may take to converge after all faults have ended. It takes a second; a busy
+/// machine takes longer.
+pub const BOUND: Duration = Duration::from_secs(60);
+
 /// How often [`wait_until`] checks its condition. Most waits take tenths of a second, and a check
 /// is cheap.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

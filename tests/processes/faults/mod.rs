@@ -17,11 +17,13 @@
 //!
 //! ```text
 //! QUORATE_FAULTS_SECONDS=600 QUORATE_FAULTS_SEED=7 cargo test --profile checked \
-//!     --test processes no_fault_loses -- --ignored --nocapture
+//!     --features long-tests --test processes no_fault_loses -- --ignored --nocapture
 //! ```
 
 pub(crate) mod guarantees;
+#[cfg(feature = "long-tests")]
 mod recipes;
+#[cfg(feature = "long-tests")]
 mod watches;
 
 use std::env;
@@ -146,6 +148,7 @@ fn partition(network: &Network, nodes: u16, side: &[u16]) {
     }
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn no_fault_loses_acknowledged_writes_or_restores_deleted_values() {
@@ -156,6 +159,7 @@ fn no_fault_loses_acknowledged_writes_or_restores_deleted_values() {
     });
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn no_fault_loses_acknowledged_writes_in_a_cluster_that_grew_from_one_node() {
@@ -294,6 +298,7 @@ fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network))
     );
 }
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn the_oracle_detects_lost_writes() {

@@ -2,7 +2,8 @@
 //! take 40 seconds, and their limits depend on the machine. So they run by hand:
 //!
 //! ```text
-//! cargo test --profile checked --test processes traffic -- --ignored --nocapture
+//! cargo test --profile checked --features long-tests --test processes traffic -- \
+//!     --ignored --nocapture
 //! ```
 //!
 //! `relay.rs` and `regions.rs` in the tests of `quorate-node` check the same rules in every run.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::common::ready_node;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use crate::common::ready_node;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
     Header, KeyContent, KeyResponse, LiveValue, Rejection, Request, Response, SessionResponse,

@@ -21,11 +21,15 @@
 
 mod chains;
 mod clients;
+#[cfg(feature = "long-tests")]
 pub(crate) mod consensus;
+#[cfg(feature = "long-tests")]
 pub(crate) mod healthy;
 mod history;
 mod linearizable;
+#[cfg(feature = "long-tests")]
 mod regions;
+#[cfg(feature = "long-tests")]
 mod release_gate;
 mod report;
 mod rules;
@@ -66,6 +70,7 @@ const GRACE: Duration = Duration::from_secs(5);
 /// The number of threads that read the keys at the end of a round.
 const READERS: usize = 16;
 
+#[cfg(feature = "long-tests")]
 #[test]
 #[ignore = "slow"]
 fn the_guarantees_hold() {

@@ -1,8 +1,8 @@
 //! Long tests of linearizable buckets, which only `scripts/test --all` runs.
 //!
 //! ```text
-//! cargo test --profile checked --test processes guarantees::release_gate -- \
-//!     --ignored --nocapture --test-threads 1
+//! cargo test --profile checked --features long-tests --test processes guarantees::release_gate \
+//!     -- --ignored --nocapture --test-threads 1
 //! ```
 
 use std::collections::BTreeSet;
