@@ -27,6 +27,11 @@ pub fn quorate() -> &'static Path {
 /// If the binary does not exist.
 #[must_use]
 pub fn built_quorate() -> PathBuf {
+    // `cargo test` sets this for the tests of `quorate-cli`. They need it under `scripts/test`,
+    // whose build directory is that of the release binary.
+    if let Some(binary) = std::env::var_os("CARGO_BIN_EXE_quorate") {
+        return binary.into();
+    }
     let own = std::env::current_exe().expect("the path of this test");
     // Tests run from below target/debug/build, and examples from target/debug/examples. So
     // the profile's directory is the nearest one that contains `build`.
