@@ -219,7 +219,7 @@ async fn read_backup(
     }
 
     if replaced == Part::Manifest {
-        black_box((manifest.keys(), manifest.reusable_runs()));
+        black_box((manifest.keys(), manifest.reusable_runs(0)));
         let policy = "1d".parse().expect("a valid policy");
         prune(repository, &policy, PruneOptions::default()).await?;
     } else if report.damage.is_empty() {

@@ -34,7 +34,7 @@ impl std::fmt::Debug for Key {
 
 impl Key {
     /// A fixed key, so that fuzz inputs are reproducible.
-    #[cfg(fuzzing)]
+    #[cfg(feature = "fuzzing")]
     pub(crate) const FUZZING: Key = Key([7; 32]);
 
     /// Generates a random key.

@@ -107,7 +107,7 @@ mod copies;
 mod create;
 mod error;
 mod file;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod inventory;
 mod key;

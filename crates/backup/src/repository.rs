@@ -62,7 +62,7 @@ impl Repository {
         Ok(Repository::with_storage(storage, key))
     }
 
-    #[cfg(any(test, fuzzing))]
+    #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn new(store: Arc<dyn object_store::ObjectStore>, key: Key) -> Repository {
         Repository::with_storage(Storage::new(store), key)
     }

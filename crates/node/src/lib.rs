@@ -79,7 +79,7 @@ pub use feature_levels::{
 pub use host_stats::{HostStats, PeerLink};
 pub use membership::next_layout::{LayoutJob, LayoutJobResult};
 pub use node::{Inspector, Node};
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzzing")]
 pub use replica::fuzzing;
 pub use small_map::SmallMap;
 pub use time::Time;

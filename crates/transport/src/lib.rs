@@ -104,7 +104,7 @@ mod dial;
 mod endpoint;
 mod find;
 mod frame;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod handshakes;
 pub mod identity;

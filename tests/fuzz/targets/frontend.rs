@@ -67,7 +67,11 @@ static FRONTEND: LazyLock<(Runtime, SocketAddr)> = LazyLock::new(|| {
         let stats = Arc::default();
         let frontend = RedisFrontend::new(nodes, limits, rules, stats, SharedRedisState::default());
         let never = std::future::pending();
-        tokio::spawn(async move { frontend.serve(listener.into(), None, Vec::new(), never).await });
+        tokio::spawn(async move {
+            frontend
+                .serve(listener.into(), None, Vec::new(), never)
+                .await
+        });
         address
     });
     (runtime, address)

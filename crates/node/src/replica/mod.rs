@@ -17,7 +17,7 @@ mod consensus;
 mod damage;
 pub(crate) mod deletion;
 pub(crate) mod disk;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod head;
 mod hint_store;
