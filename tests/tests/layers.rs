@@ -311,12 +311,22 @@ fn server_imports_follow_the_layers() {
     assert_layers("server", &[], layers);
     let node = &[
         "event machine_context removal revocations routes saturated_flows",
-        "data_dir handle host_sample peers",
-        "backups start supervision",
+        "handle requests supervision",
+        "environment",
+        "data_dir host_sample peers",
+        "backups certificates start",
         "driver",
         "serve",
     ];
     assert_layers("server", &["node"], node);
+    let peers = &[
+        "address_book clients own_address table",
+        "dialback",
+        "gossip",
+        "links",
+        "tasks",
+    ];
+    assert_layers("server", &["node", "peers"], peers);
     let machine = &[
         "slots",
         "address routing",
@@ -326,6 +336,23 @@ fn server_imports_follow_the_layers() {
         "running_node",
     ];
     assert_layers("server", &["machine"], machine);
+}
+
+/// The parts are below `Driver`, so they can neither name it nor call it. The modules above it add
+/// methods to it, and the test does not see their calls of each other.
+#[test]
+fn driver_imports_follow_the_layers() {
+    let layers = &[
+        "clock warnings",
+        "addresses markers notify quic_clients roster timers top traffic urgency",
+        "monitor new_layouts processes send_queues",
+        "Driver Stop",
+        "inputs",
+        "membership outgoing",
+        "hello submit",
+        "incoming",
+    ];
+    assert_layers("server", &["node", "driver"], layers);
 }
 
 /// The world names no workload or fault, and workloads and faults do not name each other.

@@ -14,7 +14,9 @@ use quorate_client::internal::InProcessTransport;
 use quorate_protocol::{BackupStatus, Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
+use super::environment::Environment;
 use super::handle::NodeHandle;
 use crate::config::BackupConfig;
 
@@ -102,17 +104,23 @@ impl BackupReport {
     }
 }
 
+/// Spawns the task that takes scheduled backups, if they are enabled.
+pub(crate) fn spawn(env: &Environment<'_>, tasks: &mut JoinSet<()>) -> BackupReport {
+    let report = BackupReport::default();
+    if let Some(config) = env.config.backups.clone() {
+        tasks.spawn(run(
+            config,
+            Arc::clone(&env.handle),
+            env.checked.id,
+            report.clone(),
+        ));
+    }
+    report
+}
+
 /// Takes scheduled backups until the future is dropped. Backups run on a dedicated thread, so that
 /// compression and encryption do not block the node's event loop.
-pub(crate) async fn run(
-    config: Option<BackupConfig>,
-    node: Arc<NodeHandle>,
-    me: NodeId,
-    report: BackupReport,
-) {
-    let Some(config) = config else {
-        return;
-    };
+async fn run(config: BackupConfig, node: Arc<NodeHandle>, me: NodeId, report: BackupReport) {
     report.update(|status| status.interval_s = config.interval.as_secs());
     let (_running, stopped) = oneshot::channel::<()>();
     std::thread::Builder::new()

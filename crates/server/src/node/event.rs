@@ -33,6 +33,17 @@ pub(crate) enum Direction {
     Accepted(Identity),
 }
 
+impl Direction {
+    /// The peer, unless it is a client.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        match self {
+            Direction::Dialled(node) => Some(*node),
+            Direction::Accepted(Identity::Node(node)) => Some(NodeId(*node)),
+            Direction::Accepted(Identity::Client(_)) => None,
+        }
+    }
+}
+
 /// A process whose connection was refused, because it is not at its node's address.
 #[derive(Debug)]
 pub(crate) struct RefusedPeer {

@@ -6,6 +6,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use tokio::task::JoinSet;
+
+use super::environment::Environment;
 use super::event::{Event, EventSender, HostSample};
 use crate::config::DiskReserve;
 
@@ -20,9 +23,20 @@ const SAMPLES_PER_REPORT: u32 = 10;
 /// takes few measurements, and its status would otherwise show a clock that is seconds behind.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(1_500);
 
+/// Reports a first measurement, and spawns the task for the others. Call this before the first
+/// request. Otherwise the node could write to a full disk, or return expired values.
+pub(crate) fn spawn(env: &Environment<'_>, tasks: &mut JoinSet<()>) {
+    let dir = env.config.data_dir.clone();
+    let reserve = env.config.disk_reserve;
+    let events = env.handle.events.clone();
+    let used = used_bytes(&dir);
+    events.push(Event::HostSample(measure(&dir, reserve, used)));
+    tasks.spawn(run(dir, reserve, used, events));
+}
+
 /// Returns the disk usage of a directory tree, as `du` counts it. Skips unreadable entries, because
 /// compactions may delete files concurrently.
-pub(crate) fn used_bytes(dir: &Path) -> u64 {
+fn used_bytes(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(found) if found.is_dir() => used_bytes(&entry.path()),
@@ -32,7 +46,7 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
 }
 
 /// Measures the free space. `used_bytes` is the latest result of [`used_bytes`].
-pub(crate) fn measure(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSample {
+fn measure(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSample {
     let (free_bytes, reserve_bytes) = match rustix::fs::statvfs(dir) {
         Ok(found) => (
             Some(found.f_bavail.saturating_mul(found.f_frsize)),
@@ -51,14 +65,14 @@ pub(crate) fn measure(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> Host
 }
 
 /// Takes measurements until the task is aborted.
-pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, events: EventSender) {
+async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, events: EventSender) {
     let mut interval = tokio::time::interval(SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut was_full = false;
     let mut reported_at = Instant::now();
     // A large node has thousands of files, so their sizes are summed on another thread, without
     // delaying the reports.
-    let mut measuring = tokio::task::JoinSet::new();
+    let mut measuring = JoinSet::new();
     for count in (0..SAMPLES_PER_REPORT).cycle() {
         interval.tick().await;
         if let Some(Ok(bytes)) = measuring.try_join_next() {

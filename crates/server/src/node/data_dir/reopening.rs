@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 use quorate_protocol::Backoff;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
+use crate::node::environment::Environment;
 use crate::node::event::{Event, EventSender};
 
 /// The interval between attempts to write a probe file. A failed attempt on a full disk is cheap.
@@ -79,9 +81,23 @@ impl ReopenBackoff {
     }
 }
 
+/// Spawns the task that reopens the database. Signal the result after a transient failure.
+pub(crate) fn spawn(
+    env: &Environment<'_>,
+    tasks: &mut JoinSet<()>,
+    backoff: ReopenBackoff,
+) -> oneshot::Sender<()> {
+    let (signal, failed) = oneshot::channel();
+    let dir = env.config.data_dir.clone();
+    let write_buffer_bytes = env.checked.sizes.write_buffers;
+    let events = env.handle.events.clone();
+    tasks.spawn(watch(dir, write_buffer_bytes, backoff, failed, events));
+    signal
+}
+
 /// Waits until the database has failed and the directory is writable again, then sends
 /// [`Event::Reopen`].
-pub(crate) async fn watch(
+async fn watch(
     dir: PathBuf,
     write_buffer_bytes: usize,
     backoff: ReopenBackoff,

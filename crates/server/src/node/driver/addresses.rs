@@ -1,69 +1,100 @@
-//! Keeps the [`AddressBook`] current, and handles an operator's requests about addresses.
+//! Keeps the [`AddressBook`] current, and tells operators and clients the addresses.
 
 use std::collections::BTreeMap;
 
-use quorate_access::audit::Actor;
+use quorate_node::Node;
 use quorate_protocol::{
-    AddressChange, AddressMessage, AddressStatus, DescribeResponse, LifecycleState, Rejection,
-    Request,
+    AddressChange, AddressStatus, DescribeResponse, LifecycleState, LiveLayouts, Rejection, Request,
 };
-use quorate_ring::NodeId;
-use quorate_transport::Identity;
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use tokio::sync::watch;
 
-use super::Driver;
-use crate::node::event::ConnectionId;
+use crate::node::environment::Environment;
 use crate::node::peers::address_book::{AddressBook, AddressSources};
-use crate::node::removal::DecommissionState;
+use crate::node::peers::dialback::Dialback;
+use crate::node::peers::table::PeerTable;
+use crate::node::peers::tasks::PeerChannels;
+use crate::node::removal::{DecommissionState, Removal};
 
-const MOVE_ACTION: &str = "node.move";
+pub(super) struct Addresses {
+    book: watch::Sender<AddressBook>,
+    dialback: Dialback,
+    /// The latest move that an operator has sent. It is not stored: if the node restarts before a
+    /// layout has the new addresses, the operator repeats the command.
+    change: Option<AddressChange>,
+    /// Distinguishes this process from copies of the node.
+    run_id: u64,
+}
 
-impl Driver {
-    pub(super) fn build_address_book(&self) -> AddressBook {
+impl Addresses {
+    pub(super) fn new(channels: &PeerChannels) -> Self {
+        Addresses {
+            book: channels.address_book.clone(),
+            dialback: channels.dialback.clone(),
+            change: None,
+            run_id: rand::random(),
+        }
+    }
+
+    pub(super) fn book(&self) -> watch::Ref<'_, AddressBook> {
+        self.book.borrow()
+    }
+
+    /// Why this process is not regarded as its node, if it is not.
+    pub(super) fn own_refusal(&self) -> Option<String> {
+        self.dialback.own_refusal()
+    }
+
+    fn build_book(&self, env: &Environment<'_>, node: &Node, removal: &Removal) -> AddressBook {
         // A node that has left may have moved since its files were written.
-        let has_left = !matches!(self.removal.state(), DecommissionState::Enrolled);
-        let mut past_members = self.removal.past_members();
-        let former = past_members.find(|spec| has_left && spec.id == self.config.id);
+        let has_left = !matches!(removal.state(), DecommissionState::Enrolled);
+        let mut past_members = removal.past_members();
+        let former = past_members.find(|spec| has_left && spec.id == env.checked.id);
         AddressBook::new(&AddressSources {
-            layouts: self.node.layouts(),
-            own: former.unwrap_or(&self.config.own),
-            change: self.address_change.as_ref(),
-            is_waiting: self.node.state() == LifecycleState::Waiting,
+            layouts: node.layouts(),
+            own: former.unwrap_or(&env.checked.own),
+            change: self.change.as_ref(),
+            is_waiting: node.state() == LifecycleState::Waiting,
         })
     }
 
-    /// Makes a new address book known to the other tasks.
-    pub(super) fn publish_address_book(&self, book: &AddressBook) {
-        if *self.config.address_book.borrow() == *book {
-            return;
+    /// Whether the node's state has changed the book, which no event announces.
+    pub(super) fn is_stale(&self, env: &Environment<'_>, node: &Node, removal: &Removal) -> bool {
+        self.build_book(env, node, removal) != *self.book()
+    }
+
+    /// Rebuilds the book, and makes it known to the other tasks.
+    pub(super) fn refresh(
+        &self,
+        env: &Environment<'_>,
+        node: &Node,
+        removal: &Removal,
+    ) -> AddressBook {
+        let book = self.build_book(env, node, removal);
+        if *self.book() == book {
+            return book;
         }
-        let before = self.config.address_book.send_replace(book.clone());
+        let before = self.book.send_replace(book.clone());
         if book.is_enforced()
             && !before.is_enforced()
-            && let Some(advertise) = &self.config.advertise
+            && let Some(advertise) = &env.config.advertise
             && advertise != book.own_address()
         {
             tracing::warn!(
-                node = self.config.name,
+                node = env.config.name,
                 advertise,
                 address = book.own_address(),
                 "ignoring `advertise` at this feature level; use `quorate cluster move`"
             );
         }
-    }
-
-    /// Applies changes of the node's state that no event announces. Call this once a second.
-    pub(super) fn check_addresses(&mut self) {
-        self.is_roster_stale |= self.build_address_book() != *self.config.address_book.borrow();
-        if self.config.dialback.own_refusal().is_some() {
-            self.update_readiness();
-        }
+        book
     }
 
     /// Rejects a client's request for its routing layout if this process may be a copy. The layout
     /// would lead the client to the original cluster.
     pub(super) fn check_own_address(&self, request: &Request) -> Result<(), Rejection> {
         if matches!(request, Request::Describe)
-            && let Some(refusal) = self.config.dialback.own_refusal()
+            && let Some(refusal) = self.own_refusal()
         {
             return Err(Rejection::Recovering(refusal));
         }
@@ -72,9 +103,8 @@ impl Driver {
 
     /// Gives a client the current addresses. Until a move is complete, the layout for reads has
     /// the old ones, where the original of a copied cluster may still run.
-    pub(super) fn update_described_addresses(&self, description: &mut DescribeResponse) {
-        let book = self.config.address_book.borrow();
-        let layout = self.node.described_layout();
+    pub(super) fn update_description(&self, description: &mut DescribeResponse, layout: &Layout) {
+        let book = self.book();
         let moved = layout.with_addresses(|node| book.address_of(node));
         if let Some(moved) = moved {
             let json = serde_json::to_vec(&moved).expect("a layout is serializable");
@@ -82,45 +112,25 @@ impl Driver {
         }
     }
 
-    pub(super) fn on_address_message(&mut self, id: ConnectionId, message: AddressMessage) {
-        let Some(sender) = self.connections.get(id).map(|link| link.sender.clone()) else {
-            return;
-        };
-        let (name, change) = match (sender.peer(), message) {
-            (Identity::Client(name), AddressMessage::Show) => (name, None),
-            (Identity::Client(name), AddressMessage::Move(change)) => (name, Some(change)),
-            _ => return self.close_for_violation(id, "unexpected address message"),
-        };
-        let actor = Actor::quic(name, sender.remote_address());
-        let generation = sender.peer_name().generation;
-        if let Err(rejection) = self.config.access.check_operator(name, generation) {
-            actor.authorization_failed(MOVE_ACTION, &rejection);
-            let _ = self.send_frame(id, AddressMessage::Refused(rejection.to_string()).encode());
-            return;
-        }
-        if let Some(change) = change {
-            self.begin_move(change);
-            actor.begin_action(MOVE_ACTION).finish_action(None::<&str>);
-        }
-        let status = AddressMessage::Status(self.address_status());
-        let _ = self.send_frame(id, status.encode());
-    }
-
     /// Uses the new addresses, so that the nodes can connect and vote on the layout with them.
-    fn begin_move(&mut self, change: AddressChange) {
-        self.address_change = Some(change);
+    pub(super) fn begin_move(&mut self, change: AddressChange) {
+        self.change = Some(change);
         // The operator has just reached this process at the node's address.
-        self.config.dialback.confirm_own_address();
-        self.refresh_roster();
+        self.dialback.confirm_own_address();
     }
 
-    fn address_status(&self) -> AddressStatus {
+    pub(super) fn status(
+        &self,
+        env: &Environment<'_>,
+        roster: &[NodeSpec],
+        layouts: &LiveLayouts,
+        table: &PeerTable,
+    ) -> AddressStatus {
         let mut peers: BTreeMap<NodeId, String> = BTreeMap::new();
         let mut has_unmoved_peers = false;
-        for dialled in self.config.roster.borrow().iter() {
-            let connection = self.connections.dialled(dialled.id);
-            let link = connection.and_then(|id| self.connections.get(id));
-            let (Some(link), Some(member)) = (link, self.node.layouts().node(dialled.id)) else {
+        for dialled in roster {
+            let link = table.dialled_link(dialled.id);
+            let (Some(link), Some(member)) = (link, layouts.node(dialled.id)) else {
                 continue;
             };
             if dialled.quic == member.quic {
@@ -132,7 +142,7 @@ impl Driver {
         }
         AddressStatus {
             run: self.run_id,
-            advertised: self.config.advertise.clone(),
+            advertised: env.config.advertise.clone(),
             peers,
             has_unmoved_peers,
         }

@@ -4,54 +4,64 @@
 //! *Invariant:* a node sends no data before it has checked its peer's hello. On an outbound
 //! connection, it waits for the hello. On an inbound one, it rejects requests that overtake it.
 
-use std::time::Instant;
-
 use quorate_node::Input;
-use quorate_protocol::Hello;
-use quorate_ring::NodeId;
+use quorate_protocol::{Hello, Message};
 use quorate_storage::FeatureLevel;
-use quorate_transport::Identity;
+use quorate_transport::Sender;
 
-use super::Driver;
-use crate::node::event::ConnectionId;
+use super::membership::send_revocations;
+use super::{Driver, Stop};
+use crate::node::event::{ConnectionId, Direction};
 
 const REVERTED: &str = "node was reverted to a snapshot";
 
-impl Driver {
-    /// Sends the hello on a new connection with another node.
-    pub(super) fn greet(&mut self, id: ConnectionId, node: NodeId) {
-        if self.node.has_reverted() {
-            return self.close_connection(id, REVERTED);
+impl Driver<'_> {
+    pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
+        // Ignore a peer that was revoked since the handshake. The endpoint closes its connection.
+        if sender.peer_name().is_revoked(self.removal.revocations()) {
+            return;
         }
-        // The peer may have restarted, or abandoned its older connections during a partition. It
-        // may also fail before its hello arrives.
-        self.probe_connections(node, Instant::now());
-        let level = self
-            .connections
-            .get(id)
-            .and_then(|link| link.sender.feature_level());
-        if level < Some(FeatureLevel::SECOND.number) {
-            // The peer's version knows no hello.
-            return self.use_if_dialled(id);
+        if let Err(reason) = self.removal.revoke_earlier_generations(sender.peer_name()) {
+            return sender.close(&reason);
         }
-        self.connections.set_awaits_hello(id, true);
-        let _ = self.send_frame(id, self.node.hello_for(node).encode());
+        self.execute_removal_actions();
+        send_revocations(&self.removal, &sender);
+        let node = direction.node();
+        if node.is_some() && self.node.has_reverted() {
+            return sender.close(REVERTED);
+        }
+        let knows_hello = sender.feature_level() >= Some(FeatureLevel::SECOND.number);
+        self.peers.open(self.clock.now(), id, direction, sender);
+        self.execute_peer_actions();
+        match node {
+            Some(node) if knows_hello => self.send_frame(id, self.node.hello_for(node).encode()),
+            Some(_) => self.use_connection(id),
+            None if self.pending.is_draining() => self.send_frame(id, Message::STOPPING.encode()),
+            None => {}
+        }
+        if self.is_starting {
+            self.update_readiness();
+        }
     }
 
     pub(super) fn on_hello(&mut self, id: ConnectionId, hello: Hello) {
-        let peer = self.connections.get(id).map(|link| link.sender.peer());
-        let Some(&Identity::Node(node)) = peer else {
+        let Some(node) = self.peers.get(id).and_then(|link| link.direction.node()) else {
             return self.close_for_violation(id, "unexpected hello on a client connection");
         };
-        self.connections.set_awaits_hello(id, false);
-        self.handle_input(Input::Hello(NodeId(node), hello));
+        self.handle_input(Input::Hello(node, hello));
         if !self.node.has_reverted() {
-            return self.use_if_dialled(id);
+            return self.use_connection(id);
         }
-        let peers: Vec<_> = self.connections.peers().collect();
-        for id in peers {
-            self.close_connection(id, REVERTED);
+        self.peers.close_nodes(self.clock.now(), REVERTED);
+        self.execute_peer_actions();
+        self.stop.get_or_insert(Stop::Reopen);
+    }
+
+    fn use_connection(&mut self, id: ConnectionId) {
+        let is_in_roster = |node| self.roster.names().contains_key(&node);
+        match self.peers.on_hello(self.clock.now(), id, is_in_roster) {
+            Ok(()) => self.execute_peer_actions(),
+            Err(violation) => self.close_for_violation(id, violation),
         }
-        self.reopen();
     }
 }

@@ -14,21 +14,24 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
 
-use super::Driver;
-use super::client_limits::reserve_response;
-use super::requests::{Responder, try_deduct_queue_time};
+use super::membership::{known_layouts, send_revocations};
+use super::quic_clients::{authorize, check_operator, reserve_response};
+use super::{Driver, processes};
 use crate::node::event::{ConnectionId, Direction};
+use crate::node::requests::{Responder, try_deduct_queue_time};
 
-impl Driver {
+const MOVE_ACTION: &str = "node.move";
+
+impl Driver<'_> {
     pub(super) fn on_frame(&mut self, id: ConnectionId, frame: &Bytes, since: Instant) {
+        let env = self.env;
         // Drop the frame if the connection was closed, as after a protocol violation earlier in the
         // same batch.
-        let Some(link) = self.connections.get(id) else {
+        let Some(link) = self.peers.get(id) else {
             return;
         };
         let bytes = frame.len() as u64;
-        self.metrics.work.quic_received_bytes.inc_by(bytes);
-        let generation = link.sender.peer_name().generation;
+        env.metrics.work.quic_received_bytes.inc_by(bytes);
         match AddressMessage::decode(frame) {
             Some(Ok(message)) => return self.on_address_message(id, message),
             Some(Err(error)) => return self.close_for_violation(id, &error.to_string()),
@@ -40,17 +43,14 @@ impl Driver {
             return match (&link.direction, message) {
                 (Direction::Accepted(from), Ok(CertificateMessage::Request(request, csr))) => {
                     if let Identity::Client(name) = from
-                        && let Err(rejection) = self.config.access.check_operator(name, generation)
+                        && let Err(rejection) =
+                            check_operator(env, name, &link.sender, "certificate.request")
                     {
-                        Actor::quic(name, link.sender.remote_address())
-                            .authorization_failed("certificate.request", &rejection);
                         let rejected = CertificateResponse::Rejected(rejection.to_string());
                         let rejected = CertificateMessage::Response(request, rejected);
-                        let _ = self.send_frame(id, rejected.encode());
-                        return;
+                        return self.send_frame(id, rejected.encode());
                     }
-                    let certificates = &self.config.certificates;
-                    certificates.submit(request, csr, &link.sender);
+                    self.certificates.submit(request, csr, &link.sender);
                 }
                 (_, Ok(_)) => self.close_for_violation(id, "unexpected certificate response"),
                 (_, Err(error)) => self.close_for_violation(id, &error.to_string()),
@@ -74,21 +74,19 @@ impl Driver {
                 // connection.
                 (Direction::Dialled(_), Some(failure)) => failure,
                 (Direction::Accepted(_), Some(failure)) => {
-                    let _ = self.send_frame(id, failure.encode());
-                    return;
+                    return self.send_frame(id, failure.encode());
                 }
                 _ => return self.close_for_violation(id, &error.to_string()),
             },
         };
         if let Some(rejection) = self.removal.state().peer_rejection(&message) {
-            let _ = self.send_frame(id, rejection.encode());
-            return;
+            return self.send_frame(id, rejection.encode());
         }
         match (&link.direction, message) {
             // Large and background requests have their own streams, and can overtake the hello.
             (_, Message::Replica(request, ..)) if link.awaits_hello => {
                 let rejected = ReplicaReply::Rejected(Rejection::Overloaded);
-                let _ = self.send_frame(id, Message::Reply(request, rejected).encode());
+                self.send_frame(id, Message::Reply(request, rejected).encode());
             }
             (
                 Direction::Dialled(NodeId(node)) | Direction::Accepted(Identity::Node(node)),
@@ -102,21 +100,23 @@ impl Driver {
             (
                 Direction::Accepted(Identity::Node(_)),
                 Message::Request(_, _, Request::Revocations),
-            ) => self.send_revocations(&link.sender),
+            ) => send_revocations(&self.removal, &link.sender),
             (
                 Direction::Accepted(Identity::Node(node)),
                 Message::Request(_, _, Request::Revoke(revoked)),
             ) => {
-                let node = NodeId(*node);
-                self.on_departure_request(node, &revoked);
+                let layouts = known_layouts(&self.node);
+                self.removal
+                    .on_departure_request(NodeId(*node), &revoked, layouts);
+                self.execute_removal_actions();
             }
             (
                 Direction::Dialled(node),
                 message @ Message::Response(request, _) | message @ Message::Reply(request, _),
             ) => {
                 let node = *node;
-                self.liveness.on_response(id, request);
-                if let Some(message) = self.relayed.take_response(message) {
+                self.peers.on_response(id, request);
+                if let Some(message) = self.notifications.take_response(message) {
                     self.handle_input_when_connected(Input::Message(node, message));
                 }
             }
@@ -139,13 +139,22 @@ impl Driver {
                 Message::Replica(request, mut header, body),
             ) => {
                 let node = NodeId(*node);
-                if !self.admit_peer_process(id, node, &body) {
-                    return;
+                if let Some(open) = processes::reported_id(&body) {
+                    let now = self.clock.now();
+                    let is_verified = self.addresses.book().is_enforced();
+                    let peers = &mut self.peers;
+                    let is_admitted =
+                        self.processes
+                            .admit(now, id, open, is_verified, peers, &self.roster);
+                    self.execute_peer_actions();
+                    if !is_admitted {
+                        return;
+                    }
                 }
-                self.connections.respond_on(node, id);
-                self.metrics.record_replica_request(&body);
+                self.peers.respond_on(node, id);
+                env.metrics.record_replica_request(&body);
                 if !try_deduct_queue_time(&mut header, since.elapsed()) {
-                    self.metrics.delays.replica_requests_expired.inc();
+                    env.metrics.delays.replica_requests_expired.inc();
                     if let ReplicaRequest::Merge(merge) = body {
                         self.handle_input(Input::MergeDropped(merge));
                     }
@@ -159,9 +168,9 @@ impl Driver {
                 Message::Request(request, mut header, body),
             ) if header.forwarded => {
                 let node = NodeId(*node);
-                self.connections.respond_on(node, id);
+                self.peers.respond_on(node, id);
                 if !try_deduct_queue_time(&mut header, since.elapsed()) {
-                    self.metrics.delays.replica_requests_expired.inc();
+                    env.metrics.delays.replica_requests_expired.inc();
                     return;
                 }
                 let message = Message::Request(request, header, body);
@@ -171,16 +180,13 @@ impl Driver {
                 Direction::Accepted(Identity::Client(name)),
                 Message::Request(request, mut header, mut body),
             ) if !header.forwarded => {
-                self.retain_readable_buckets(name, &mut body);
-                let access = &self.config.access;
-                let authorized = access.authorize_enrolled(name, generation, &mut header, &body);
-                let sampler = &self.config.sampler;
-                if sampler.is_running() && authorized.is_ok() {
-                    sampler.record(Some(name), header.end_user(name), &body);
-                }
-                let allowed = authorized
-                    .and_then(|()| self.check_own_address(&body))
-                    .and_then(|()| self.charge_request(id, link, &body, frame.len()))
+                let allowed = authorize(env, name, &link.sender, &mut header, &mut body)
+                    .and_then(|()| self.addresses.check_own_address(&body))
+                    .and_then(|()| {
+                        let pending = self.pending.count_for_connection(id);
+                        self.clients
+                            .charge_request(env, link, pending, &body, frame.len())
+                    })
                     .and_then(|share| Ok((share, reserve_response(link, &body)?)));
                 let actor = Actor::quic(name, link.sender.remote_address());
                 let (share, reserved) = match allowed {
@@ -188,18 +194,17 @@ impl Driver {
                     Err(rejection) => {
                         actor.request_rejected(&body, &rejection);
                         if rejection == Rejection::Overloaded {
-                            self.metrics.record_early_shed();
+                            env.metrics.record_early_shed();
                         }
                         let rejected = Message::Response(request, Response::Rejected(rejection));
-                        let _ = self.send_frame(id, rejected.encode());
-                        return;
+                        return self.send_frame(id, rejected.encode());
                     }
                 };
                 let response_to = Responder::Client {
                     connection: id,
                     request,
                     writes: body.is_write(),
-                    audit: self.begin_audit(actor, &header, &body),
+                    audit: self.clients.begin_audit(actor, &header, &body),
                     share: Some(share),
                     reserved,
                 };
@@ -217,7 +222,7 @@ impl Driver {
                 let requests: BTreeSet<_> = requests.into_iter().collect();
                 let callers = self
                     .pending
-                    .remove_client(id, |request| requests.contains(&request));
+                    .cancel_client(id, |request| requests.contains(&request));
                 self.handle_input(Input::ClientsGone(callers));
             }
             (Direction::Accepted(Identity::Client(_)), Message::Request(..)) => {
@@ -230,5 +235,31 @@ impl Driver {
                 self.close_for_violation(id, "unexpected message: expected a response")
             }
         }
+    }
+
+    /// Handles an operator's request to show or change the addresses.
+    fn on_address_message(&mut self, id: ConnectionId, message: AddressMessage) {
+        let Some(sender) = self.peers.get(id).map(|link| link.sender.clone()) else {
+            return;
+        };
+        let (name, change) = match (sender.peer(), message) {
+            (Identity::Client(name), AddressMessage::Show) => (name, None),
+            (Identity::Client(name), AddressMessage::Move(change)) => (name, Some(change)),
+            _ => return self.close_for_violation(id, "unexpected address message"),
+        };
+        if let Err(rejection) = check_operator(self.env, name, &sender, MOVE_ACTION) {
+            return self.send_frame(id, AddressMessage::Refused(rejection.to_string()).encode());
+        }
+        if let Some(change) = change {
+            self.addresses.begin_move(change);
+            self.refresh_roster();
+            let actor = Actor::quic(name, sender.remote_address());
+            actor.begin_action(MOVE_ACTION).finish_action(None::<&str>);
+        }
+        let dialled = self.roster.dialled();
+        let status = self
+            .addresses
+            .status(self.env, &dialled, self.node.layouts(), &self.peers);
+        self.send_frame(id, AddressMessage::Status(status).encode());
     }
 }

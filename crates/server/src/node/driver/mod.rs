@@ -3,98 +3,82 @@
 //!
 //! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_ITERATION_MAX`, before it
 //! sends anything. The frames of many requests therefore leave in one write, and no request needs a
-//! task of its own. Starting new requests may take at most [`NEW_WORK_TIME_MAX`] per iteration. The
-//! remaining requests wait in admission control.
+//! task of its own. Starting new requests has a time budget per iteration ([`PendingRequests`]).
+//! The remaining requests wait in admission control.
 //!
 //! *Invariant:* the sans-I/O node learns of a lost connection after all messages that arrived on
 //! it, and before all messages that arrive on the next connection to the same node. The only
 //! exception is a message with a new layout, which may be held back (`new_layouts`).
+//!
+//! [`Driver`] connects its parts, which cannot name it. [`PeerTable`], [`PendingRequests`] and
+//! [`Removal`] are state machines that decide, and return actions. These modules have the driver's
+//! methods, and each calls only those in the rows below it:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | this one | the loop, and its events |
+//! | `incoming` | dispatches frames |
+//! | `hello`, `submit` | begin connections; take requests through admission to the node |
+//! | `membership`, `outgoing` | apply layouts and revocations; execute the node's outputs |
+//! | `inputs` | passes inputs to the node, and executes the actions of the peer table |
 
-use std::collections::BTreeSet;
 use std::collections::VecDeque;
-use std::panic::resume_unwind;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate_access::ThrottledClients;
-use quorate_gossip::Member;
-use quorate_node::{
-    Caller, Input, LayoutJobResult, Node, Output, RequestLogConfig, SmallMap, Time,
-    unsupported_feature_level,
-};
-use quorate_notify::BacklogTable;
-use quorate_protocol::{AddressChange, HostCapacity, Message};
-use quorate_report::LocalChecks;
-use quorate_ring::{NodeId, NodeSpec};
-use quorate_storage::{CommitEvent, Storage};
-use quorate_transport::{Endpoint, Timers};
+use quorate_node::{Input, Node, Output, RequestLogConfig, Time};
+use quorate_protocol::Message;
+use quorate_storage::CommitEvent;
 use quorate_trust::CertificateHandle;
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep_until};
 
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
-use super::event::{Event, FrontendRequest};
-use super::handle::NodeHandle;
-use super::machine_context::MachineContext;
-use super::peers::address_book::AddressBook;
-use super::peers::clients::RequestLimits;
-use super::peers::dialback::Dialback;
-use super::peers::gossip::LocalGossipState;
+use super::environment::Environment;
+use super::event::{Event, FrontendRequest, HostSample};
+use super::peers::table::PeerTable;
+use super::peers::tasks::PeerChannels;
 use super::removal::Removal;
-use super::saturated_flows::SaturatedFlows;
-use crate::clients::access::CredentialCache;
-use crate::clients::readiness::Readiness;
-use crate::config::{FrontendConfig, Network};
-use crate::feature_levels::feature_levels;
-use crate::host::same_host::SameHostDetector;
-use crate::observe::machine_log::{CommonLine, MachineLog, info_or_debug};
-use crate::observe::metrics::{Metrics, SetMetric as _};
-use crate::observe::slow::SlowLog;
+use super::requests::{PendingRequests, Responder};
+use super::revocations;
+use crate::observe::machine_log::{CommonLine, info_or_debug};
+use crate::observe::metrics::SetMetric as _;
 use crate::observe::telemetry::Tracer;
-use crate::observe::top::Sampler;
 
 mod addresses;
-mod audit;
-mod client_limits;
-mod connections;
-mod health;
+mod clock;
 mod hello;
 mod incoming;
-mod latency;
-mod lifecycle;
-mod liveness;
+mod inputs;
+mod markers;
+mod membership;
+mod monitor;
 mod new_layouts;
 mod notify;
 mod outgoing;
-mod overload;
 mod processes;
-mod recovery;
-mod removal;
-mod requests;
+mod quic_clients;
 mod roster;
 mod send_queues;
+mod submit;
+mod timers;
 mod top;
 mod traffic;
 mod urgency;
-mod wall_clock;
 mod warnings;
 
-use connections::Connections;
-use health::HealthLog;
-use latency::{LagProbe, LatencyWindow};
-use lifecycle::LifecycleLog;
-use liveness::LivenessMonitor;
-use notify::ForwardedRequests;
-use overload::OverloadLog;
+use addresses::Addresses;
+use clock::Clock;
+pub(super) use markers::Markers;
+use monitor::{Monitor, Tick, next_lag_probe};
+use new_layouts::NewLayouts;
+use notify::Notifications;
 use processes::PeerProcessTable;
-use requests::{PendingRequests, Responder};
-use send_queues::SendQueueStats;
-use traffic::TrafficMeter;
+use quic_clients::QuicClients;
+use roster::Roster;
+use send_queues::SendQueues;
+use timers::{Timer, TimerTable};
 use warnings::PeerWarnings;
 
 /// The maximum number of events that are handled before anything is sent. It is enough for a burst
@@ -106,17 +90,6 @@ const EVENTS_PER_ITERATION_MAX: usize = 1024;
 /// because they add up and would starve the node's connections on the same thread.
 const ITERATION_TIME_MAX: Duration = Duration::from_millis(5);
 
-/// The time budget for starting new requests in one iteration. It bounds how long admitted requests
-/// wait behind new work.
-const NEW_WORK_TIME_MAX: Duration = Duration::from_millis(2);
-
-/// How long pending requests may take to finish during shutdown.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// How long a stopping node waits for its QUIC clients to close their connections. They normally
-/// need one round trip, and a hung client must not delay the shutdown.
-const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
-
 /// The minimum time budget for background work in one iteration. Above this minimum, the budget is
 /// half the time that the iteration's events took.
 const BACKGROUND_TIME_MIN: Duration = Duration::from_micros(300);
@@ -124,248 +97,137 @@ const BACKGROUND_TIME_MIN: Duration = Duration::from_micros(300);
 /// The loop runs at least this often, so that it notices when the process was suspended.
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
-/// The driver's configuration, and its channels to the other tasks of the process.
-pub(crate) struct DriverConfig {
-    /// This node's name.
-    pub(crate) name: String,
-    /// This node's id.
-    pub(crate) id: NodeId,
-    /// The nodes to dial. The dialler task subscribes to this channel.
-    pub(crate) roster: watch::Sender<Vec<NodeSpec>>,
-    /// The other nodes of the live layouts, with the addresses that these layouts list. Gossip does
-    /// not change these addresses.
-    pub(crate) layout_members: watch::Sender<Vec<NodeSpec>>,
-    /// The addresses at which the members must run.
-    pub(crate) address_book: watch::Sender<AddressBook>,
-    /// Knows whether peers have found this process at its address.
-    pub(crate) dialback: Dialback,
-    /// The `advertise` setting.
-    pub(crate) advertise: Option<String>,
-    /// The version of the latest layout, and this node's address. The gossip task subscribes to
-    /// them.
-    pub(crate) local_info: watch::Sender<LocalGossipState>,
-    /// The frontend settings. Their per-client request limit also applies to QUIC clients.
-    pub(crate) frontends: FrontendConfig,
-    /// Requests that take longer than this are logged.
-    pub(crate) slow_request_threshold: Option<Duration>,
-    /// The size of this node's notification backlog, in bytes.
-    pub(crate) notify_backlog_bytes: usize,
-    /// This node's description from its configuration files.
-    pub(crate) own: NodeSpec,
-    /// The configured network profile. `None` selects it from the layouts.
-    pub(crate) network: Option<Network>,
-    /// The QUIC endpoint. It starts with the default timers, and the driver keeps them equal to the
-    /// failure detector's timers.
-    pub(crate) endpoint: Endpoint,
-    /// The limit on the total size of the urgent frames queued for all peers, in bytes.
-    pub(crate) queued_bytes_max: usize,
-    /// The node's data directory.
-    pub(crate) data_dir: PathBuf,
-    /// The file with the node's first layout.
-    pub(crate) layout_file: PathBuf,
-    /// Records in the data directory whether the node was shut down cleanly.
-    pub(crate) marker: ShutdownMarker,
-    /// Signalled once if the database fails with a transient error, which starts the wait to reopen
-    /// it.
-    pub(crate) failed: Option<oneshot::Sender<()>>,
-    /// Handles requests about certificates.
-    pub(crate) certificates: CertificateHandle,
-    /// The admission control flows whose queues are full. The gateway sheds their requests.
-    pub(crate) saturated_flows: SaturatedFlows,
-    /// The request samples of `quorate top`.
-    pub(crate) sampler: Sampler,
-    /// The node's correction of the system clock, which the gateway applies too.
-    pub(crate) clock_correction_ms: Arc<AtomicI64>,
-    /// The clients that have reached a limit.
-    pub(crate) throttled_clients: ThrottledClients,
-    /// The limits on the requests of QUIC clients.
-    pub(crate) request_limits: RequestLimits,
-    /// The credentials for authorizing clients.
-    pub(crate) access: CredentialCache,
-    /// Records traces, if they are exported or logged.
-    pub(crate) tracer: Option<Tracer>,
-    /// The resources of the host, for the status.
-    pub(crate) capacity: Option<HostCapacity>,
-    /// Tells which lines a colocated node has already logged.
-    pub(crate) machine_log: MachineLog,
-    /// The status of this node's scheduled backups.
-    pub(crate) backups: BackupReport,
-    /// Whether the node has Redis clients, at its own address or its machine's.
-    pub(crate) serves_redis: bool,
-    /// What the node shows to the rest of its process.
-    pub(crate) handle: Arc<NodeHandle>,
-    pub(crate) machine: MachineContext,
+/// Why a node stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stop {
+    Exit,
+    /// Only to reopen its database.
+    Reopen,
 }
 
-pub(crate) struct Driver {
+pub(super) struct Driver<'a> {
+    env: &'a Environment<'a>,
     node: Node,
-    config: DriverConfig,
-    readiness: Readiness,
-    /// The instant at which the sans-I/O node's clock reads zero.
-    origin: Instant,
-    /// The wall-clock time at `origin`, as last reported to the sans-I/O node.
-    wall_clock_offset: Option<Duration>,
+    outputs: Vec<Output>,
+    /// Records traces, if they are exported or logged.
+    tracer: Option<Tracer>,
+    clock: Clock,
+    timers: TimerTable,
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
-    connections: Connections,
-    liveness: LivenessMonitor,
-    /// The timers of the failure detector.
-    timers: Timers,
-    send_queues: SendQueueStats,
-    /// The names of the nodes that this node dials.
-    peers: SmallMap<NodeId, String>,
-    /// Nodes outside all layouts that are dialled nevertheless, until the given time. They have
-    /// just left, or may be about to join.
-    extra_peers: SmallMap<NodeId, (NodeSpec, Instant)>,
-    /// The other nodes of the cluster according to gossip, including nodes in no layout.
-    gossip_members: Vec<Member>,
-    /// The latest move that an operator has sent. It is not stored: if the node restarts before a
-    /// layout has the new addresses, the operator repeats the command.
-    address_change: Option<AddressChange>,
-    /// Distinguishes this process from copies of the node.
-    run_id: u64,
-    /// The layout computation in progress, if any.
-    layout_task: JoinSet<LayoutJobResult>,
-    /// Requests to apply a layout that are waiting for `layout_task`, with the time they started
-    /// waiting.
-    held_applies: Vec<(Instant, Input)>,
-    /// Messages with a new layout, held back until the nodes in the first field are connected, or
-    /// until the given time.
-    deferred: Vec<(BTreeSet<NodeId>, Instant, Input)>,
-    /// Whether the roster must be rebuilt, because the layouts, the gossip members or the
-    /// connections have changed.
-    is_roster_stale: bool,
-    pending: PendingRequests,
-    /// The remaining time budget for new requests in this iteration.
-    new_work_time: Duration,
-    overload: OverloadLog,
-    /// The events that the last iteration had no time for.
-    unhandled: VecDeque<Event>,
-    /// This node's notification backlogs, for watches and pub/sub.
-    backlogs: BacklogTable<Caller>,
-    relayed: ForwardedRequests,
-    outputs: Vec<Output>,
-    /// Inputs for the sans-I/O node that result from messages that could not be sent.
-    follow_ups: Vec<Input>,
-    warnings: PeerWarnings,
-    processes: PeerProcessTable,
-    same_host: SameHostDetector,
-    traffic: TrafficMeter,
-    lag_probe: LagProbe,
-    latency: LatencyWindow,
-    /// Whether a stop was requested. Before draining, the node lets subscribers poll their last
+    /// Set once a stop is requested. Before draining, the node lets subscribers poll their last
     /// messages.
-    is_stopping: bool,
-    /// Set once draining begins: the deadline at which the node stops even if requests are pending.
-    stop_deadline: Option<Instant>,
-    /// Whether the node is stopping only to reopen its database.
-    is_reopening: bool,
-    metrics: Arc<Metrics>,
-    slow_log: SlowLog,
-    health: HealthLog,
-    local_checks: LocalChecks,
-    lifecycle: LifecycleLog,
+    stop: Option<Stop>,
+
+    pending: PendingRequests,
+    clients: QuicClients,
+    notifications: Notifications,
+
+    peers: PeerTable,
+    send_queues: SendQueues,
+    processes: PeerProcessTable,
+    violations: PeerWarnings,
+
+    roster: Roster,
+    addresses: Addresses,
+    new_layouts: NewLayouts,
     removal: Removal,
-    /// The save of the revocation list in progress, if any.
-    save_task: JoinSet<Result<(), String>>,
-    /// When the requests of disconnected frontend clients were last cancelled.
-    swept: Instant,
-    /// Whether any prefetch completed in this iteration. The sans-I/O node is notified only once
-    /// per iteration, because each notification scans all parked requests.
-    has_prefetched: bool,
+    certificates: CertificateHandle,
+
+    monitor: Monitor,
+    markers: Markers,
 }
 
-impl Driver {
-    pub(crate) fn new(
+impl<'a> Driver<'a> {
+    pub(super) fn new(
+        env: &'a Environment<'a>,
         mut node: Node,
-        config: DriverConfig,
-        readiness: Readiness,
-        metrics: Arc<Metrics>,
+        channels: PeerChannels,
+        certificates: CertificateHandle,
+        markers: Markers,
+        backups: BackupReport,
+        tracer: Option<Tracer>,
     ) -> Self {
         node.set_request_log(RequestLogConfig {
-            own_replica: config.tracer.is_some(),
-            slower_than: config.slow_request_threshold,
+            own_replica: tracer.is_some(),
+            slower_than: env.config.slow_request_threshold,
             overwrites: false,
         });
+        let removal = membership::load_revocations(env);
+        let limits = &env.config.frontends.limits;
+        let clock = Clock::aligned();
         let mut driver = Driver {
-            backlogs: BacklogTable::new(rand::random(), config.notify_backlog_bytes),
-            relayed: ForwardedRequests::default(),
-            is_stopping: false,
-            same_host: SameHostDetector::new(node.layouts().newest().cluster(), config.id),
-            removal: removal::load(&config),
-            node,
-            config,
-            readiness,
-            wall_clock_offset: None,
-            origin: wall_clock::aligned_origin(),
-            is_starting: true,
-            connections: Connections::default(),
-            liveness: LivenessMonitor::new(Instant::now()),
-            timers: Timers::LAN,
-            send_queues: SendQueueStats::default(),
-            peers: SmallMap::new(),
-            extra_peers: SmallMap::new(),
-            gossip_members: Vec::new(),
-            address_change: None,
-            run_id: rand::random(),
-            layout_task: JoinSet::new(),
-            held_applies: Vec::new(),
-            deferred: Vec::new(),
-            is_roster_stale: false,
-            pending: PendingRequests::default(),
-            new_work_time: NEW_WORK_TIME_MAX,
-            overload: OverloadLog::default(),
-            unhandled: VecDeque::new(),
+            env,
             outputs: Vec::new(),
-            follow_ups: Vec::new(),
-            warnings: PeerWarnings::default(),
+            tracer,
+            clock,
+            timers: TimerTable::new(clock),
+            is_starting: true,
+            stop: None,
+            pending: PendingRequests::new(
+                limits.requests_max,
+                limits.response_memory_max(),
+                node.default_timeout(),
+            ),
+            clients: QuicClients::new(env),
+            notifications: Notifications::new(env),
+            peers: PeerTable::new(),
+            send_queues: SendQueues::new(env, clock),
             processes: PeerProcessTable::default(),
-            traffic: TrafficMeter::default(),
-            lag_probe: LagProbe::new(Instant::now()),
-            latency: LatencyWindow::default(),
-            stop_deadline: None,
-            is_reopening: false,
-            metrics,
-            slow_log: SlowLog::default(),
-            health: HealthLog::default(),
-            local_checks: LocalChecks::default(),
-            lifecycle: LifecycleLog::default(),
-            save_task: JoinSet::new(),
-            swept: Instant::now(),
-            has_prefetched: false,
+            violations: PeerWarnings::default(),
+            addresses: Addresses::new(&channels),
+            roster: Roster::new(env, &node, channels),
+            new_layouts: NewLayouts::default(),
+            removal,
+            certificates,
+            monitor: Monitor::new(env, backups),
+            markers,
+            node,
         };
         driver.refresh_roster();
-        driver.metrics.update_regions(&driver.node.region_links());
+        env.metrics.update_regions(&driver.node.region_links());
         driver
     }
 
-    /// Runs the event loop until a stop is requested and the pending requests have drained, which
-    /// may take up to [`DRAIN_TIME_MAX`]. Calls `on_stop` when draining begins.
-    pub(crate) async fn run(
+    /// Runs the event loop until a stop is requested and the pending requests have drained. Calls
+    /// `on_drain` when draining begins.
+    pub(super) async fn run(
         &mut self,
         events: &mut UnboundedReceiver<Event>,
-        on_stop: impl FnOnce(),
-    ) {
-        let mut on_stop = Some(on_stop);
+        on_drain: impl FnOnce(),
+    ) -> Stop {
+        let mut on_drain = Some(on_drain);
         let mut batch = Vec::with_capacity(EVENTS_PER_ITERATION_MAX);
-        let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
-        let mut last_iteration = Instant::now();
+        // The events that the last iteration had no time for.
+        let mut unhandled = VecDeque::new();
+        // The revocation list is saved on another thread, because the disk may hang.
+        let mut save_task = JoinSet::new();
+        let mut now = self.clock.now();
+        self.timers.set(Timer::Heartbeat, now.after(HEARTBEAT));
+        self.timers.set(Timer::FailureDetection, now);
+        self.timers.set(Timer::LagProbe, next_lag_probe(now));
         self.update_readiness();
-        while !self.should_exit() {
-            self.set_timer(timer.as_mut());
-            self.start_saving_revocations();
+        while !(self.pending.is_draining() && self.is_drained(now)) {
+            self.timers.set(Timer::Node, self.node.wake_at());
+            self.timers
+                .set(Timer::Admission, self.pending.admission().wake_at());
+            if let Some((list, notices)) = self.removal.start_save() {
+                let dir = self.env.config.data_dir.clone();
+                save_task.spawn_blocking(move || revocations::save(&dir, &list, &notices));
+            }
             let is_saving = self.removal.is_saving();
-            let is_due = self.is_due();
-            let needs_events = self.unhandled.is_empty();
-            let has_work = self.has_requests_to_begin() || !needs_events;
+            let needs_events = unhandled.is_empty();
+            let has_work = self.timers.overdue(Timer::Node, now).is_some()
+                || self.pending.has_requests_to_begin()
+                || !needs_events;
+            let timer = self.timers.sleep();
             tokio::select! {
                 biased;
-                Some(ended) = self.layout_task.join_next() => {
-                    let computed = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+                Some(computed) = self.new_layouts.computed() => {
                     self.node.cache_layout(computed);
                     self.release_held_applies();
                 }
-                Some(ended) = self.save_task.join_next(), if is_saving => {
+                Some(ended) = save_task.join_next(), if is_saving => {
                     let saved = ended.unwrap_or_else(|error| Err(error.to_string()));
                     self.on_revocations_saved(&saved);
                 }
@@ -375,80 +237,189 @@ impl Driver {
                 }
                 // There is work to do now, so just let the other tasks run once. The timer below
                 // could fire up to a millisecond late.
-                () = tokio::task::yield_now(), if is_due || has_work => {}
-                () = timer.as_mut() => {}
+                () = tokio::task::yield_now(), if has_work => {}
+                () = timer => {}
             }
-            let began = Instant::now();
-            self.config.handle.record_heartbeat(began);
-            let since_last_iteration = last_iteration.elapsed();
-            last_iteration += since_last_iteration;
-            if since_last_iteration > self.max_tolerated_silence() + HEARTBEAT {
-                self.on_process_stall(since_last_iteration);
+            unhandled.extend(batch.drain(..));
+            self.run_iteration(&mut unhandled).await;
+            if let Some(on_drain) = on_drain.take_if(|_| self.pending.is_draining()) {
+                on_drain();
             }
-            if let Some(lag) = self.lag_probe.poll(began) {
-                let histogram = &self.metrics.work.event_loop_lag_seconds;
-                histogram.0.record_duration(lag);
-            }
-            self.check_wall_clock(began);
-            self.unhandled.extend(batch.drain(..));
-            let arrived = self.unhandled.iter().find_map(Event::arrival_time);
-            while let Some(event) = self.unhandled.pop_front() {
-                self.on_event(event, began);
-                if began.elapsed() > ITERATION_TIME_MAX {
-                    break;
-                }
-            }
-            // Admitted work has priority. While events remain unhandled, start only one new
-            // request.
-            self.new_work_time = if self.unhandled.is_empty() {
-                NEW_WORK_TIME_MAX
-            } else {
-                Duration::from_micros(1)
-            };
-            self.check_liveness();
-            if self.config.sampler.is_running() {
-                self.end_samples(began);
-            }
-            if std::mem::take(&mut self.has_prefetched) {
-                self.handle_input(Input::Prefetched);
-            }
-            self.admit_pending_requests();
-            let background_time = BACKGROUND_TIME_MIN.max(began.elapsed() / 2);
-            if arrived.is_some() && self.is_due() {
-                // Let the connections send first, so that no message waits for background work.
-                self.process_pending_work();
-                tokio::task::yield_now().await;
-            }
-            self.run_due_timers(background_time);
-            self.process_pending_work();
-            if self.is_stopping {
-                self.check_decommission();
-            }
-            self.publish_overload();
-            self.publish_clock_correction();
-            // While the node is not ready, recheck in every iteration, because any message may
-            // change that.
-            if !self.readiness.is_ready() {
-                self.update_readiness();
-            }
-            let work = &self.metrics.work;
-            work.requests_in_flight.report(self.node.in_flight());
-            if let Some(delay) = arrived.map(|arrival| arrival.elapsed()) {
-                work.queueing_delay_seconds.0.record_duration(delay);
-                self.node.note_queueing_delay(delay);
-            }
-            if self.stop_deadline.is_some()
-                && let Some(on_stop) = on_stop.take()
-            {
-                on_stop();
-            }
+            now = self.clock.now();
         }
-        self.unhandled.clear();
-        if !self.pending.is_empty() {
-            tracing::warn!(
-                requests = self.pending.len(),
-                "shutting down with pending requests"
+        let requests = self.pending.len();
+        if requests > 0 {
+            tracing::warn!(requests, "shutting down with pending requests");
+        }
+        self.stop.expect("only a stopping node drains")
+    }
+
+    /// Closes all connections and the endpoint, and waits up to `timeout` for each. Returns the
+    /// node, whose storage the caller must close, and the shutdown marker of its directory.
+    pub(super) async fn finish(self, timeout: Duration) -> (Node, ShutdownMarker) {
+        let mut finishing = JoinSet::new();
+        for sender in self.peers.into_senders() {
+            finishing.spawn(async move { sender.finish(timeout).await });
+        }
+        finishing.join_all().await;
+        self.env.endpoint.close("node is shutting down");
+        self.env.endpoint.wait_idle(timeout).await;
+        (self.node, self.markers.into_shutdown_marker())
+    }
+
+    async fn run_iteration(&mut self, events: &mut VecDeque<Event>) {
+        let env = self.env;
+        let began = self.begin_iteration();
+        let arrived = events.iter().find_map(Event::arrival_time);
+        let (now, has_prefetched) = self.handle_events(events, began);
+        self.pending.begin_iteration(!events.is_empty());
+        if let Some(late) = self.timers.overdue(Timer::FailureDetection, now) {
+            let check_at = self.peers.check(now, late, self.node.monitored());
+            self.timers.set(Timer::FailureDetection, check_at);
+            self.execute_peer_actions();
+        }
+        if env.handle.sampler.is_running() {
+            let began = self.clock.instant(began);
+            let is_stopping = self.stop.is_some();
+            top::end_samples(
+                env,
+                began,
+                is_stopping,
+                &self.pending,
+                &self.node,
+                &mut self.outputs,
             );
+        }
+        // Notify the node only once, because each notification scans all parked requests.
+        if has_prefetched {
+            self.handle_input(Input::Prefetched);
+        }
+        self.admit_pending_requests();
+        let now = self.clock.now();
+        let background_time = BACKGROUND_TIME_MIN.max(now.since(began) / 2);
+        if arrived.is_some() && self.is_due(now) {
+            // Let the connections send first, so that no message waits for background work.
+            self.process_pending_work();
+            tokio::task::yield_now().await;
+        }
+        self.run_due_timers(background_time);
+        self.process_pending_work();
+        if self.stop.is_some() {
+            self.check_decommission();
+        }
+        self.publish_state(arrived);
+    }
+
+    /// Checks for a pause of the process and a step of the wall clock. Returns the time.
+    fn begin_iteration(&mut self) -> Time {
+        let instant = Instant::now();
+        let now = self.clock.time_at(instant);
+        self.env.handle.record_heartbeat(instant);
+        if let Some(late) = self.timers.overdue(Timer::Heartbeat, now)
+            && late > self.peers.max_tolerated_silence()
+        {
+            let stopped = late + HEARTBEAT;
+            tracing::warn!(
+                node = self.env.config.name,
+                ?stopped,
+                "process paused for longer than the peer timeout; reconnecting"
+            );
+            self.peers.on_process_stall(now, self.node.monitored());
+            self.execute_peer_actions();
+        }
+        self.timers.set(Timer::Heartbeat, now.after(HEARTBEAT));
+        if let Some(lag) = self.timers.overdue(Timer::LagProbe, now) {
+            self.timers.set(Timer::LagProbe, next_lag_probe(now));
+            let histogram = &self.env.metrics.work.event_loop_lag_seconds;
+            histogram.0.record_duration(lag);
+        }
+        if let Some((now, clock_ms)) = self.monitor.wall_clock.detect_step(self.clock, now) {
+            self.node
+                .handle(now, Input::ClockStep(clock_ms), &mut self.outputs);
+        }
+        now
+    }
+
+    /// Handles events until the iteration's budget is spent. Returns the time at the end, and
+    /// whether any prefetch has completed.
+    fn handle_events(&mut self, events: &mut VecDeque<Event>, began: Time) -> (Time, bool) {
+        let deadline = began.after(ITERATION_TIME_MAX);
+        let mut now = began;
+        let mut has_prefetched = false;
+        while now <= deadline
+            && let Some(event) = events.pop_front()
+        {
+            match event {
+                Event::Frames(id, frames, since, permit) => {
+                    self.peers.on_frames(now, id);
+                    let mut frames = frames.into_iter();
+                    while let Some(frame) = frames.next() {
+                        self.on_frame(id, &frame, since);
+                        if frames.len() > 0 && self.clock.now() > deadline {
+                            events.push_front(Event::Frames(id, frames.collect(), since, permit));
+                            break;
+                        }
+                    }
+                }
+                Event::Frontend(message) => {
+                    let FrontendRequest {
+                        since,
+                        header,
+                        request,
+                        response_to,
+                        origin,
+                        _slot,
+                    } = *message;
+                    let response_to = Responder::Frontend {
+                        response_to,
+                        is_own: origin.is_none(),
+                    };
+                    let origin = origin.unwrap_or_default();
+                    self.submit_request(response_to, origin, header, request, since);
+                }
+                Event::Commit(CommitEvent::Durable(durable_up_to)) => {
+                    self.handle_input(Input::Durable(durable_up_to));
+                }
+                Event::Commit(CommitEvent::DiskFailed(reason)) => self.on_disk_failed(reason),
+                Event::Prefetched => has_prefetched = true,
+                Event::Members(members) => self.roster.set_gossip_members(members),
+                Event::Suspected(node) => self.peers.probe(now, node),
+                Event::NewerLayout(node) => self.handle_input(Input::NewerLayout(node)),
+                Event::HostSample(sample) => self.on_host_sample(&sample),
+                Event::RejectedAsRevoked => self.check_decommission(),
+                Event::Refused(peer) => {
+                    self.processes.on_refused(now, &peer, &mut self.peers);
+                    self.execute_peer_actions();
+                    self.processes.log_refusal(self.env, &peer, &self.roster);
+                }
+                Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
+                Event::Closed(id, reason) => self.peers.remove(now, id, &reason),
+                Event::Reload => self.certificates.check_files(),
+                Event::Stop => self.stop = Some(Stop::Exit),
+                Event::Reopen => _ = self.stop.get_or_insert(Stop::Reopen),
+                #[cfg(test)]
+                Event::Run(fault) => (fault.0)(),
+            }
+            self.execute_peer_actions();
+            now = self.clock.now();
+        }
+        (now, has_prefetched)
+    }
+
+    /// Whether the sans-I/O node's next wake-up is due.
+    fn is_due(&self, now: Time) -> bool {
+        self.node.wake_at().is_some_and(|at| at <= now)
+    }
+
+    /// Runs the sans-I/O node's timers and background work for up to about `time_max`.
+    fn run_due_timers(&mut self, time_max: Duration) {
+        let mut now = self.clock.now();
+        let until = now.after(time_max);
+        while now < until && self.is_due(now) {
+            let began = Instant::now();
+            self.handle_input(Input::Wake);
+            self.node.record_wake_duration(began.elapsed());
+            now = self.clock.now();
         }
     }
 
@@ -458,14 +429,29 @@ impl Driver {
         loop {
             self.admit_pending_requests();
             while let Some(input) = self.node.submit() {
-                self.on_commit(input);
+                match input {
+                    Input::DiskFailed(reason) => self.on_disk_failed(reason),
+                    input => self.handle_input(input),
+                }
             }
-            self.refresh_stale_roster();
-            self.release_deferred();
-            self.respond_to_notify_requests();
-            if !self.outputs.is_empty() || !self.follow_ups.is_empty() {
+            let now = self.clock.now();
+            if self.roster.is_stale(now) {
+                self.refresh_roster();
+            }
+            while let Some(input) = self.new_layouts.release(now, &self.peers, &mut self.timers) {
+                self.handle_input_after_layout_job(input);
+            }
+            let is_stopping = self.stop.is_some();
+            self.notifications.respond(
+                self.env,
+                now,
+                is_stopping,
+                &mut self.node,
+                &mut self.outputs,
+            );
+            if !self.outputs.is_empty() {
                 self.execute_outputs();
-            } else if self.is_stopping && self.stop_deadline.is_none() && self.backlogs.is_drained()
+            } else if is_stopping && !self.pending.is_draining() && self.notifications.is_drained()
             {
                 // Start draining requests only once the notification backlogs are delivered,
                 // because QUIC clients cannot poll a draining node.
@@ -475,223 +461,125 @@ impl Driver {
             }
         }
         // The frontends run on this thread, so the routes are current before they see a response.
-        self.publish_routes();
+        self.env.publish_routes(&self.node);
     }
 
-    /// Updates the node's routes, if its layout or bucket table has changed.
-    fn publish_routes(&self) {
-        let process = &self.config.machine.node_names;
-        let routes = &self.config.handle.routes;
-        let updated = routes
-            .borrow()
-            .updated(&self.node, &self.config.own, process);
-        if let Some(updated) = updated {
-            routes.send_replace(updated);
+    /// Publishes the node's state at the end of an iteration, whose first request or message
+    /// `arrived` at the given time.
+    fn publish_state(&mut self, arrived: Option<Instant>) {
+        let handle = &self.env.handle;
+        let now = self.clock.now();
+        let admission = self.pending.admission();
+        handle.saturated_flows.set(admission.full_flows(now));
+        if admission.is_overloaded(now) {
+            self.node.note_overload();
+        }
+        let correction_ms = self.node.clock_correction_ms();
+        handle
+            .clock_correction_ms
+            .store(correction_ms, Ordering::Relaxed);
+        // While the node is not ready, recheck in every iteration, because any message may change
+        // that.
+        if !handle.readiness.is_ready() {
+            self.update_readiness();
+        }
+        let work = &self.env.metrics.work;
+        work.requests_in_flight.report(self.node.in_flight());
+        if let Some(delay) = arrived.map(|arrival| arrival.elapsed()) {
+            work.queueing_delay_seconds.0.record_duration(delay);
+            self.node.note_queueing_delay(delay);
         }
     }
 
-    /// Closes all connections, and waits up to `timeout` for the peers to receive the queued data.
-    pub(crate) async fn finish(&mut self, timeout: Duration) {
-        std::mem::take(&mut self.connections).finish(timeout).await;
-    }
+    /// Does the work that is due once a second.
+    fn on_host_sample(&mut self, sample: &HostSample) {
+        let env = self.env;
+        self.end_abandoned_requests();
+        self.send_queues.enforce_limits(&mut self.peers);
+        self.execute_peer_actions();
+        self.notifications.sweep(env);
 
-    /// Whether the node stopped only to reopen its database.
-    pub(crate) fn is_reopening(&self) -> bool {
-        self.is_reopening
-    }
-
-    /// Returns the error message if the node stopped because this version does not support the
-    /// cluster's feature level.
-    pub(crate) fn unsupported_feature_level(&self) -> Option<String> {
-        let level = self.node.unsupported_feature_level()?;
-        Some(unsupported_feature_level(feature_levels(), level))
-    }
-
-    /// Returns the storage, which the caller must close, and the shutdown marker of its directory.
-    pub(crate) fn into_storage(self) -> (Box<dyn Storage>, ShutdownMarker) {
-        (self.node.into_storage(), self.config.marker)
-    }
-
-    fn now(&self) -> Time {
-        Time(self.origin.elapsed().as_micros() as u64)
-    }
-
-    fn should_exit(&self) -> bool {
-        self.stop_deadline.is_some_and(|until| {
-            let remaining = until.saturating_duration_since(Instant::now());
-            let awaits_clients = remaining > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
-                && self.connections.clients().next().is_some();
-            let is_idle = self.pending.is_empty()
-                && !self.removal.is_saving()
-                && !self.config.handle.has_hand_overs();
-            remaining.is_zero() || (is_idle && self.node.is_drained() && !awaits_clients)
-        })
-    }
-
-    /// Sets the timer to the next wake-up time. A running timer is never postponed, because firing
-    /// early is harmless. Otherwise nearly every request would reset the timer, since most finish
-    /// long before their deadline.
-    fn set_timer(&self, timer: std::pin::Pin<&mut Sleep>) {
-        let admission = self.pending.admission.wake_at();
-        let next_wake = self
-            .node
-            .wake_at()
-            .into_iter()
-            .chain(admission)
-            .min()
-            .map(|at| self.origin + Duration::from_micros(at.0));
-        let heartbeat = self.liveness.check_at().min(Instant::now() + HEARTBEAT);
-        let deferred = self.deferred.iter().map(|(_, until, _)| *until).min();
-        let lag_probe = Some(self.lag_probe.due_at());
-        let wake_times = [next_wake, self.stop_deadline, deferred, lag_probe]
-            .into_iter()
-            .flatten();
-        let next_wake = tokio::time::Instant::from_std(wake_times.fold(heartbeat, Instant::min));
-        if timer.is_elapsed() || next_wake < timer.deadline() {
-            timer.reset(next_wake);
-        }
-    }
-
-    fn handle_input(&mut self, mut input: Input) {
-        debug_assert!(
-            self.layout_job(&input).is_none(),
-            "the event loop must not compute a layout"
-        );
-        if let Some(tracer) = &mut self.config.tracer {
-            tracer.on_input(&mut input);
-        }
-        let now = self.now();
-        let first_output = self.outputs.len();
-        let caller = match &input {
-            Input::Request(caller, ..) => Some(*caller),
-            _ => None,
+        let tick = Tick {
+            now: self.clock.now(),
+            sample,
+            storage: self.node.storage().stats(),
         };
-        let is_wake = matches!(input, Input::Wake);
-        self.node.handle(now, input, &mut self.outputs);
-        if !is_wake {
-            self.charge_input(now, caller, first_output);
+        let network_latency = self.node.network_latency();
+        self.pending
+            .set_base_latency(network_latency, tick.storage.sync_time);
+        let mut host =
+            self.monitor
+                .measure(env, &tick, &mut self.node, &self.peers, &mut self.pending);
+        host.links = self
+            .send_queues
+            .traffic
+            .measure(env, &self.peers, self.node.layouts());
+        host.certificate = self.certificates.validity();
+        host.revoked_peers = membership::revoked_peers(env, &self.removal);
+        let (now, clock_ms) = self.monitor.wall_clock.read(self.clock);
+        host.clock_ms = clock_ms;
+        self.monitor
+            .export_host(env, &tick, &host, &self.node, &self.peers, &self.roster);
+        // Bypass `Driver::handle_input`, because the sans-I/O node needs the monotonic time at
+        // which the wall clock was read.
+        self.node
+            .handle(now, Input::HostStats(Box::new(host)), &mut self.outputs);
+        let duplicates = self
+            .processes
+            .report(now, &self.peers, &self.roster)
+            .collect();
+        self.monitor
+            .export_status(env, &tick, &mut self.node, duplicates);
+        if self.node.symptom().is_some() {
+            self.update_readiness();
         }
-    }
+        self.monitor.log_health(env, &tick, &self.node);
 
-    /// Whether the sans-I/O node's next wake-up is due.
-    fn is_due(&self) -> bool {
-        self.node.wake_at().is_some_and(|at| at <= self.now())
-    }
-
-    /// Runs the sans-I/O node's timers and background work for up to about `time_max`.
-    fn run_due_timers(&mut self, time_max: Duration) {
-        let until = Instant::now() + time_max;
-        while self.is_due() {
-            let began = Instant::now();
-            self.handle_input(Input::Wake);
-            self.node.record_wake_duration(began.elapsed());
-            if Instant::now() >= until {
-                break;
+        if let Some(marker) = markers::due_start_marker(env, tick.uptime()) {
+            if let Some(command) = self.markers.on_start_marker(env, marker, &self.node) {
+                self.handle_input(command);
             }
+            self.markers.report_start_marker(env, &self.node);
         }
-    }
+        self.markers.record_state(env, tick.uptime(), &self.node);
 
-    /// Handles one event. `began` is the start time of the current iteration.
-    fn on_event(&mut self, event: Event, began: Instant) {
-        match event {
-            Event::Frames(id, frames, since, permit) => {
-                self.reset_liveness_timeout(id);
-                let mut frames = frames.into_iter();
-                while let Some(frame) = frames.next() {
-                    self.on_frame(id, &frame, since);
-                    if frames.len() > 0 && began.elapsed() > ITERATION_TIME_MAX {
-                        let rest = Event::Frames(id, frames.collect(), since, permit);
-                        return self.unhandled.push_front(rest);
-                    }
-                }
-            }
-            Event::Frontend(message) => {
-                let FrontendRequest {
-                    since,
-                    header,
-                    request,
-                    response_to,
-                    origin,
-                    _slot,
-                } = *message;
-                let response_to = Responder::Frontend {
-                    response_to,
-                    is_own: origin.is_none(),
-                };
-                self.submit_request(
-                    response_to,
-                    origin.unwrap_or_default(),
-                    header,
-                    request,
-                    since,
-                );
-            }
-            Event::Commit(CommitEvent::Durable(durable_up_to)) => {
-                self.on_commit(Input::Durable(durable_up_to));
-            }
-            Event::Commit(CommitEvent::DiskFailed(reason)) => {
-                self.on_commit(Input::DiskFailed(reason))
-            }
-            Event::Prefetched => self.has_prefetched = true,
-            Event::Members(members) => {
-                self.gossip_members = members;
-                self.is_roster_stale = true;
-            }
-            Event::Suspected(node) => self.probe_connections(node, Instant::now()),
-            Event::NewerLayout(node) => self.handle_input(Input::NewerLayout(node)),
-            Event::HostSample(sample) => {
-                self.end_abandoned_requests();
-                self.limit_send_queues();
-                self.relayed.cancel_stale(None);
-                self.metrics.notify.update(&self.backlogs.stats());
-                self.on_host_sample(&sample);
-                self.check_addresses();
-                self.removal.retry_failed_save();
-                self.check_decommission();
-            }
-            Event::RejectedAsRevoked => self.check_decommission(),
-            Event::Refused(peer) => self.on_refused_peer(&peer),
-            Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
-            Event::Closed(id, reason) => self.remove_connection(id, &reason),
-            Event::Reload => self.config.certificates.check_files(),
-            Event::Stop => {
-                self.is_reopening = false;
-                self.is_stopping = true;
-            }
-            #[cfg(test)]
-            Event::Run(fault) => (fault.0)(),
-            Event::Reopen => self.reopen(),
+        if self.addresses.is_stale(env, &self.node, &self.removal) {
+            self.roster.mark_stale();
         }
-    }
-
-    /// Stops the node in order to start it again, unless it is stopping anyway.
-    fn reopen(&mut self) {
-        self.is_reopening |= !self.is_stopping;
-        self.is_stopping = true;
-    }
-
-    /// Records the line. Returns whether to log it at level `info`, because no colocated node has.
-    fn claim_log_line(&self, line: CommonLine) -> bool {
-        self.config.machine_log.claim(line, Instant::now())
+        if self.addresses.own_refusal().is_some() {
+            self.update_readiness();
+        }
+        self.removal.retry_failed_save();
+        self.check_decommission();
     }
 
     /// Stops accepting requests, and sends a shutdown notice to peers and clients. The loop exits
     /// once pending requests have drained.
     fn start_draining(&mut self) {
         let requests = self.pending.len();
+        let is_reopening = self.stop == Some(Stop::Reopen);
         info_or_debug!(
-            self.is_reopening || self.claim_log_line(CommonLine::Draining) || requests > 0,
-            node = self.config.name,
+            is_reopening || self.env.claim_log_line(CommonLine::Draining) || requests > 0,
+            node = self.env.config.name,
             requests,
             "draining"
         );
-        self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);
-        self.admit_all_requests();
+        let deadline = self.pending.start_draining(self.clock.now());
+        self.timers.set(Timer::Drain, deadline);
+        self.admit_pending_requests();
         self.handle_input(Input::Drain);
         self.release_held_applies();
-        for id in self.connections.clients().collect::<Vec<_>>() {
-            let _ = self.send_frame(id, Message::STOPPING.encode());
+        for id in self.peers.clients().collect::<Vec<_>>() {
+            self.send_frame(id, Message::STOPPING.encode());
         }
         self.update_readiness();
+    }
+
+    fn is_drained(&self, now: Time) -> bool {
+        let is_idle = !self.removal.is_saving()
+            && !self.env.handle.has_hand_overs()
+            && self.node.is_drained();
+        let has_clients = self.peers.clients().next().is_some();
+        self.pending.is_drained(now, is_idle, has_clients)
     }
 }

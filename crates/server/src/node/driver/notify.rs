@@ -2,33 +2,43 @@
 //! HTTP and Redis clients to other nodes.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
-use quorate_node::Output;
-use quorate_protocol::{
-    Header, Message, NotifyAction, NotifyRequest, POLL_BUCKETS_MAX, Principal, Rejection, Request,
-    RequestId, Response,
-};
+use quorate_node::{Caller, Node, Output, Time};
+use quorate_notify::BacklogTable;
+use quorate_protocol::{Header, Message, NotifyAction, Principal, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
 use tokio::sync::oneshot;
 
-use super::Driver;
-use super::requests::Responder;
+use super::clock::uptime;
+use crate::node::environment::Environment;
 
-/// The notification requests that this node has forwarded to peers on behalf of its frontends.
-#[derive(Default)]
-pub(super) struct ForwardedRequests {
-    requests: HashMap<RequestId, (NodeId, oneshot::Sender<Response>)>,
-    count: u64,
+/// The state of watches and pub/sub on this node.
+pub(super) struct Notifications {
+    backlogs: BacklogTable<Caller>,
+    /// The requests that this node has forwarded to peers on behalf of its frontends.
+    forwarded: HashMap<RequestId, (NodeId, oneshot::Sender<Response>)>,
+    forwarded_total: u64,
 }
 
-impl ForwardedRequests {
-    /// Registers a request, and returns its id. Ids count down from `u64::MAX`, because the
-    /// sans-I/O node uses the lower half of the id range.
-    fn insert(&mut self, node: NodeId, response_to: oneshot::Sender<Response>) -> RequestId {
-        self.count += 1;
-        let id = RequestId(u64::MAX - self.count);
-        self.requests.insert(id, (node, response_to));
+impl Notifications {
+    pub(super) fn new(env: &Environment<'_>) -> Self {
+        Notifications {
+            backlogs: BacklogTable::new(rand::random(), env.config.notify_backlog_bytes),
+            forwarded: HashMap::new(),
+            forwarded_total: 0,
+        }
+    }
+
+    /// Registers a forwarded request, and returns its id. Ids count down from `u64::MAX`, because
+    /// the sans-I/O node uses the lower half of the id range.
+    pub(super) fn add_forwarded(
+        &mut self,
+        node: NodeId,
+        response_to: oneshot::Sender<Response>,
+    ) -> RequestId {
+        self.forwarded_total += 1;
+        let id = RequestId(u64::MAX - self.forwarded_total);
+        self.forwarded.insert(id, (node, response_to));
         id
     }
 
@@ -36,8 +46,8 @@ impl ForwardedRequests {
     /// unchanged.
     pub(super) fn take_response(&mut self, message: Message) -> Option<Message> {
         match message {
-            Message::Response(id, response) if id.0 >= u64::MAX - self.count => {
-                let (_, response_to) = self.requests.remove(&id)?;
+            Message::Response(id, response) if id.0 >= u64::MAX - self.forwarded_total => {
+                let (_, response_to) = self.forwarded.remove(&id)?;
                 // Ignore send errors, because the frontend may have stopped waiting.
                 let _ = response_to.send(response);
                 None
@@ -46,97 +56,71 @@ impl ForwardedRequests {
         }
     }
 
-    /// Cancels all abandoned requests, and the requests to `lost`, a node whose connection was
-    /// lost.
-    pub(super) fn cancel_stale(&mut self, lost: Option<NodeId>) {
-        self.requests
-            .retain(|_, (node, response_to)| Some(*node) != lost && !response_to.is_closed());
-    }
-}
-
-impl Driver {
-    fn uptime(&self) -> Duration {
-        self.origin.elapsed()
+    /// Cancels the requests that were forwarded on a lost connection.
+    pub(super) fn cancel_forwarded(&mut self, lost: NodeId) {
+        self.forwarded.retain(|_, (node, _)| *node != lost);
     }
 
-    /// Handles a watch or pub/sub request from a local frontend, a peer, or a QUIC client.
-    pub(super) fn on_notify_request(
+    /// Forgets abandoned requests, and updates the metrics. Call this once a second.
+    pub(super) fn sweep(&mut self, env: &Environment<'_>) {
+        self.forwarded
+            .retain(|_, (_, response_to)| !response_to.is_closed());
+        env.metrics.notify.update(&self.backlogs.stats());
+    }
+
+    /// Handles a request for this node's backlogs.
+    pub(super) fn submit(
         &mut self,
-        response_to: Responder,
-        header: Header,
-        request: NotifyRequest,
+        env: &Environment<'_>,
+        now: Time,
+        caller: Caller,
+        header: &Header,
+        action: NotifyAction,
     ) {
-        let node = request.node;
-        let response_to = match (response_to, self.connections.dialled(node)) {
-            (Responder::Frontend { response_to, .. }, Some(connection)) => {
-                let id = self.relayed.insert(node, response_to);
-                let message = Message::Request(id, header, Request::Notify(request));
-                self.track_pending_response(node, &message);
-                if let Err(rejection) = self.send_frame(connection, message.encode()) {
-                    self.relayed
-                        .take_response(Message::Response(id, Response::Rejected(rejection)));
-                }
-                return;
-            }
-            (response_to, _) => response_to,
-        };
-        let caller = self.add_uncounted_request(response_to);
-        if node != self.config.id {
-            let rejected = Response::Rejected(Rejection::NO_NODE);
-            return self.outputs.push(Output::Response(caller, rejected));
-        }
-        let now = self.uptime();
         let payer = Principal::quota_owner(&header.principals);
         let is_exhausted = self
             .backlogs
-            .submit_with_credential(now, payer, caller, request.action);
+            .submit_with_credential(uptime(now), payer, caller, action);
         if is_exhausted && let Some(payer) = payer {
-            self.config
-                .throttled_clients
-                .record_limit_hit(payer, "notification backlogs");
+            env.record_limit_hit(payer, "notification backlogs");
         }
     }
 
-    /// Removes the buckets that a QUIC client may not read from its long poll. If it may read none
-    /// of them, the poll is left unchanged, so that authorization rejects it.
-    pub(super) fn retain_readable_buckets(&self, client: &str, request: &mut Request) {
-        if let Request::Notify(NotifyRequest { action, .. }) = request
-            && let NotifyAction::LongPoll(poll) = action
-            && poll.buckets.len() <= POLL_BUCKETS_MAX
-        {
-            let may_read = |bucket: &String| self.config.access.client_may_read(client, bucket);
-            if poll.buckets.iter().any(may_read) {
-                poll.buckets.retain(may_read);
-            }
-        }
-    }
-
-    pub(super) fn on_changed(&mut self, bucket: &str, key: String) {
-        self.backlogs.record_change(self.uptime(), bucket, key);
+    pub(super) fn on_changed(&mut self, now: Time, bucket: &str, key: String) {
+        self.backlogs.record_change(uptime(now), bucket, key);
     }
 
     /// Queues the responses to long polls, and tells the sans-I/O node which buckets have
     /// listeners.
-    pub(super) fn respond_to_notify_requests(&mut self) {
-        let now = self.uptime();
-        let node = &mut self.node;
+    pub(super) fn respond(
+        &mut self,
+        env: &Environment<'_>,
+        now: Time,
+        is_stopping: bool,
+        node: &mut Node,
+        outputs: &mut Vec<Output>,
+    ) {
         let layout = node.described_layout();
         // Close the backlogs if this node is not in the layout, because listeners poll only its
         // nodes.
-        let is_outside_layout = layout.node(self.config.id).is_none();
-        self.backlogs
-            .set_closed(self.is_stopping || is_outside_layout);
+        let is_outside_layout = layout.node(env.checked.id).is_none();
+        self.backlogs.set_closed(is_stopping || is_outside_layout);
         let responses = self
             .backlogs
-            .take_responses(now, layout.version(), |b| node.generation_of(b));
+            .take_responses(uptime(now), layout.version(), |b| node.generation_of(b));
         for (caller, response) in responses {
             if response == Response::Rejected(Rejection::Overloaded) {
-                self.metrics.notify_rejections.notify_rejected.inc();
+                env.metrics.notify_rejections.notify_rejected.inc();
             }
-            self.outputs.push(Output::Response(caller, response));
+            outputs.push(Output::Response(caller, response));
         }
         if let Some(buckets) = self.backlogs.take_watched_buckets() {
             node.listen_to(buckets);
         }
+    }
+
+    /// Whether the subscribers of a stopping node have polled their last messages.
+    pub(super) fn is_drained(&self) -> bool {
+        self.backlogs.is_drained()
     }
 }

@@ -1,257 +1,178 @@
 //! Executes the outputs of the sans-I/O node, and sends messages to nodes and clients.
 
-use bytes::Bytes;
-use quorate_node::{Event, Input, Output};
+use quorate_node::{Caller, Event, Input, Output, Time};
 use quorate_protocol::{Message, QuorumTimeout, Rejection, ReplicaReply, ReplicaRequest, Response};
 use quorate_ring::NodeId;
-use quorate_transport::{Priority, Reservation, SendError};
 
-use super::Driver;
+use super::quic_clients::audit_and_redact;
 use super::urgency::background_priority;
-use super::warnings::PeerWarning;
-use crate::node::event::ConnectionId;
+use super::{Driver, Stop};
+use crate::node::requests::Responder;
 
 /// The response that replaces an oversized write response. A rejection would wrongly imply that the
 /// write was not applied.
-pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::no_response(false, true);
+const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::no_response(false, true);
 
-/// If a client's send queue cannot even take a response of this size, its connection is closed.
-const REJECTION_BYTES_MAX: usize = 128;
-
-impl Driver {
+impl Driver<'_> {
     /// Executes the sans-I/O node's outputs until there are none left.
     pub(super) fn execute_outputs(&mut self) {
-        while !self.outputs.is_empty() || !self.follow_ups.is_empty() {
+        let env = self.env;
+        while !self.outputs.is_empty() {
+            let now = self.clock.now();
+            let mut follow_ups = Vec::new();
             for mut output in std::mem::take(&mut self.outputs) {
-                if let Some(tracer) = &mut self.config.tracer {
-                    tracer.on_output(&mut output, &self.peers);
+                if let Some(tracer) = &mut self.tracer {
+                    tracer.on_output(&mut output, self.roster.names());
                 }
                 match output {
-                    Output::Send(node, message) => self.send(node, message),
+                    Output::Send(node, message) => self.send(now, node, &message, &mut follow_ups),
                     Output::Response(caller, response) => self.respond(caller, response),
                     Output::Event(event) => {
-                        if matches!(event, Event::Recovered) {
-                            self.health.recovery.count_partition();
+                        if event == Event::UnsupportedFeatureLevel {
+                            self.stop.get_or_insert(Stop::Exit);
                         }
-                        self.on_layout_event(event);
-                        self.metrics.events.count(event);
+                        if self.new_layouts.log_event(env, event, &self.node) {
+                            self.roster.mark_stale();
+                        }
+                        self.monitor.count_event(env, event);
                     }
-                    Output::SlowRequest(slow) => {
-                        self.metrics.delays.slow_requests.inc();
-                        self.slow_log.add(&self.config.name, &self.peers, &slow);
+                    Output::SlowRequest(slow) => self.monitor.add_slow(env, &slow, &self.roster),
+                    Output::Changed(bucket, key) => {
+                        self.notifications.on_changed(now, &bucket, key)
                     }
-                    Output::Changed(bucket, key) => self.on_changed(&bucket, key),
-                    Output::LimitReached(client, limit) => self
-                        .config
-                        .throttled_clients
-                        .record_limit_hit(&client, limit),
+                    Output::LimitReached(client, limit) => env.record_limit_hit(&client, limit),
                     // Only the tracer needs `LocalReplica`, and the driver does not enable
                     // `Overwrite`.
                     Output::LocalReplica(_) | Output::Overwrite(_) => {}
                 }
             }
-            for input in std::mem::take(&mut self.follow_ups) {
+            for input in follow_ups {
                 self.handle_input(input);
             }
         }
     }
 
-    /// Logs the progress of a layout change, and marks the roster as stale. Ignores all other
-    /// events.
-    fn on_layout_event(&mut self, event: quorate_node::Event) {
-        use quorate_node::Event as NodeEvent;
-        // This event repeats, so its log line is rate-limited.
-        if event == NodeEvent::LayoutConflictDetected
-            && !self.warnings.should_log(PeerWarning::InvalidLayouts, "")
-        {
-            return;
-        }
-        if event == NodeEvent::UnsupportedFeatureLevel {
-            self.is_stopping = true;
-            return;
-        }
-        let node = &self.config.name;
-        let version = self.layout_version();
-        match event {
-            NodeEvent::LayoutChangeStarted => {
-                tracing::info!(node, version, "layout change started");
-            }
-            NodeEvent::LayoutComplete => tracing::info!(
-                node,
-                version,
-                "bootstrap complete; reads switched to new layout"
-            ),
-            NodeEvent::LayoutSuperseded => {
-                tracing::info!(node, version, "layout change superseded by a newer layout");
-            }
-            NodeEvent::LayoutRetired => {
-                tracing::info!(
-                    node,
-                    version,
-                    "layout change complete; previous layout retired"
-                );
-            }
-            NodeEvent::LayoutConflictDetected => {
-                tracing::error!(node, version, "ignoring conflicting layouts from peer");
-                return;
-            }
-            _ => return,
-        }
-        self.is_roster_stale = true;
-    }
-
-    fn send(&mut self, node: NodeId, message: Message) {
-        if self.removal.state().blocks_message(&message) {
+    /// Sends a message to a node. If a request cannot be sent, adds its rejection to `follow_ups`.
+    fn send(&mut self, now: Time, node: NodeId, message: &Message, follow_ups: &mut Vec<Input>) {
+        if self.removal.state().blocks_message(message) {
             return;
         }
         let id = match message {
             Message::Request(..) | Message::Replica(..) | Message::Abandon(_) => {
-                self.connections.dialled(node)
+                self.peers.dialled(node)
             }
-            Message::Response(..) | Message::Reply(..) => self.connections.accepted(node),
+            Message::Response(..) | Message::Reply(..) => self.peers.accepted(node),
         };
         // Drop the message if there is no connection. No error is needed, because both sides detect
         // the lost connection.
         let Some(id) = id else {
             return;
         };
-        let link = self.connections.get(id);
-        if let Some(link) = link
-            && !link
-                .sender
-                .feature_level()
-                .is_some_and(|level| self.node.may_send(&message, level))
-        {
+        let level = self
+            .peers
+            .get(id)
+            .and_then(|link| link.sender.feature_level());
+        if !level.is_some_and(|level| self.node.may_send(message, level)) {
             return;
         }
-        self.track_pending_response(node, &message);
-        let sent = match background_priority(&message) {
-            None => self.send_frame(id, message.encode()),
-            Some(priority) => self.send_background(id, message.encode(), priority),
+        let timeout = self.node.default_timeout();
+        self.peers
+            .on_send(now, node, message, self.node.monitored(), timeout);
+        let frame = message.encode();
+        let sent = match background_priority(message) {
+            None => self.send_queues.send(&mut self.peers, id, frame, None),
+            Some(priority) => {
+                self.send_queues
+                    .send_background(&mut self.peers, id, frame, priority)
+            }
         };
+        self.execute_peer_actions();
         // If a message cannot be sent, a rejection takes its place. Otherwise the node that waits
-        // for a response would wait until its timeout. Dropped read repairs and other background
-        // merges need no rejection, because no request waits for them and anti-entropy delivers
-        // their data later. Hints (`durable`) do need one, because handoff waits for the response.
+        // for a response would wait until its timeout.
         let Err(rejection) = sent else {
             return;
         };
-        if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &message
-            && rejection == Rejection::Overloaded
-            && !merge.durable
-        {
-            return;
-        }
         match message {
+            // No request waits for read repairs and other background merges, and anti-entropy
+            // delivers their data later. Handoff does wait for the response to hints (`durable`).
+            Message::Replica(_, _, ReplicaRequest::Merge(merge))
+                if rejection == Rejection::Overloaded && !merge.durable => {}
             Message::Request(request, ..) => {
-                let rejected = Message::Response(request, Response::Rejected(rejection));
-                self.follow_ups.push(Input::Message(node, rejected));
+                let rejected = Message::Response(*request, Response::Rejected(rejection));
+                follow_ups.push(Input::Message(node, rejected));
             }
             Message::Replica(request, ..) => {
-                let rejected = Message::Reply(request, ReplicaReply::Rejected(rejection));
-                self.follow_ups.push(Input::Message(node, rejected));
+                let rejected = Message::Reply(*request, ReplicaReply::Rejected(rejection));
+                follow_ups.push(Input::Message(node, rejected));
             }
             Message::Response(request, _) => {
                 // Report an unknown outcome instead of a rejection, because the original request
                 // may have been a write that succeeded.
-                let unknown = Message::Response(request, Response::QuorumTimeout(OUTCOME_UNKNOWN));
-                let _ = self.send_frame(id, unknown.encode());
+                let unknown = Message::Response(*request, Response::QuorumTimeout(OUTCOME_UNKNOWN));
+                self.send_frame(id, unknown.encode());
             }
             Message::Reply(request, _) => {
-                let rejected = Message::Reply(request, ReplicaReply::Rejected(rejection));
-                let _ = self.send_frame(id, rejected.encode());
+                let rejected = Message::Reply(*request, ReplicaReply::Rejected(rejection));
+                self.send_frame(id, rejected.encode());
             }
             // The peer will time these requests out by itself.
             Message::Abandon(_) => {}
         }
     }
 
-    /// Queues a frame with low priority, unless too many bytes are queued already.
-    fn send_background(
-        &mut self,
-        id: ConnectionId,
-        frame: Bytes,
-        priority: Priority,
-    ) -> Result<(), Rejection> {
-        let Some(link) = self.connections.get(id) else {
-            return Ok(());
-        };
-        let bytes = frame.len();
-        let has_room = !self.send_queues.is_congested(id);
-        match has_room.then(|| link.sender.send_background(frame, priority)) {
-            Some(Ok(())) => self.note_queued(bytes),
-            Some(Err(SendError::TooLarge { length, max })) => {
-                return Err(Rejection::TooLarge {
-                    size: length as u64,
-                    limit: max as u64,
-                });
-            }
-            None | Some(Err(SendError::Backlogged { .. })) => {
-                self.metrics.work.background_dropped.inc();
-                self.metrics
-                    .work
-                    .background_dropped_bytes
-                    .inc_by(bytes as u64);
-                // Return an error only for `Priority::Low`. Frames of the lowest priority carry
-                // replicated writes that no request waits for.
-                if priority == Priority::Low {
-                    return Err(Rejection::Overloaded);
-                }
-                self.traffic.note_overflow(id);
-            }
-            Some(Err(SendError::Closed | SendError::Empty)) => {}
-        }
-        Ok(())
-    }
-
-    pub(super) fn send_frame(&mut self, id: ConnectionId, frame: Bytes) -> Result<(), Rejection> {
-        self.send_reserved(id, frame, None)
-    }
-
-    pub(super) fn send_reserved(
-        &mut self,
-        id: ConnectionId,
-        frame: Bytes,
-        reserved: Option<Reservation>,
-    ) -> Result<(), Rejection> {
-        let Some(link) = self.connections.get(id) else {
-            return Ok(());
-        };
-        let bytes = frame.len();
-        match link.sender.send_reserved(frame, reserved) {
-            Ok(()) => {
-                self.note_queued(bytes);
-                Ok(())
-            }
-            // Ignore the error, because an event will report the closed connection shortly.
-            Err(SendError::Closed) => Ok(()),
-            Err(SendError::TooLarge { length, max }) => Err(Rejection::TooLarge {
-                size: length as u64,
-                limit: max as u64,
-            }),
-            Err(SendError::Backlogged { .. })
-                if link.credential.is_some() && bytes > REJECTION_BYTES_MAX =>
-            {
-                Err(Rejection::Overloaded)
-            }
-            Err(error @ (SendError::Backlogged { .. } | SendError::Empty)) => {
-                self.close_backlogged(id, &error);
-                Ok(())
-            }
-        }
-    }
-
-    /// Closes the connection of a peer that reads too slowly or not at all. The sans-I/O node then
-    /// treats the peer as down, and pending requests continue without it.
-    pub(super) fn close_backlogged(&mut self, id: ConnectionId, error: &dyn std::fmt::Display) {
-        let Some(link) = self.connections.get(id) else {
+    /// Sends the response to a client's request, unless that was cancelled.
+    pub(super) fn respond(&mut self, caller: Caller, mut response: Response) {
+        let env = self.env;
+        let now = self.clock.now();
+        let Some(finished) = self.pending.finish(now, caller, &response) else {
             return;
         };
-        let peer = link.sender.peer().to_string();
-        if self.warnings.should_log(PeerWarning::TooFarBehind, &peer) {
-            tracing::warn!(peer, %error, "closed peer connection: slow consumer");
+        if let Response::Status(status) = &mut response {
+            let layouts = self.node.layouts();
+            status.non_members = self.roster.non_members(layouts, &self.removal, &self.peers);
+            let duplicates = self.processes.report(now, &self.peers, &self.roster);
+            status.non_members.extend(duplicates);
         }
-        link.sender.close("slow consumer");
-        self.remove_connection(id, error);
+        if let Response::Described(description) = &mut response {
+            description.can_sample = Some(true);
+            self.addresses
+                .update_description(description, self.node.described_layout());
+            description.time_ms = self.node.agreed_time_ms();
+            // Fill in the name here, because the sans-I/O node knows it only if it is in a layout.
+            if description.node.is_empty() {
+                description.node.clone_from(&env.config.name);
+            }
+        }
+        if let Some(operation) = finished.operation {
+            env.metrics
+                .record_response(operation, now.since(finished.since), &response);
+        }
+        if finished.reads_access_table {
+            self.clients.on_access_table(&response);
+        }
+        match finished.response_to {
+            // Ignore send errors, because the client may have disconnected.
+            Responder::Frontend { response_to, .. } => drop(response_to.send(response)),
+            Responder::Client {
+                connection,
+                request,
+                writes,
+                audit,
+                share,
+                reserved,
+            } => {
+                audit_and_redact(env, &self.peers, connection, audit, &mut response);
+                let frame = Message::Response(request, response).encode();
+                self.clients.charge_response(share.as_ref(), frame.len());
+                if let Err(rejection) = self.try_send_frame(connection, frame, reserved) {
+                    let replacement = if writes {
+                        Response::QuorumTimeout(OUTCOME_UNKNOWN)
+                    } else {
+                        Response::Rejected(rejection)
+                    };
+                    self.send_frame(connection, Message::Response(request, replacement).encode());
+                }
+            }
+        }
     }
 }

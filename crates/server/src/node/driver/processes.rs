@@ -8,16 +8,18 @@
 //! connected, the second process is rejected, unless it is the one that this node dialled.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_node::SmallMap;
+use quorate_node::{SmallMap, Time};
 use quorate_protocol::{MaintenanceRequest, NonMember, ReplicaRequest};
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
 
-use super::Driver;
-use super::warnings::PeerWarning;
+use super::roster::Roster;
+use super::warnings::PeerWarnings;
+use crate::node::environment::Environment;
 use crate::node::event::{ConnectionId, RefusedPeer};
+use crate::node::peers::table::PeerTable;
 
 /// Rejections of a duplicate process that are further apart than this are treated as separate
 /// incidents.
@@ -38,12 +40,13 @@ pub(super) struct PeerProcessTable {
     known: SmallMap<ConnectionId, PeerProcess>,
     /// Rejections of a second process, by node.
     rejected: SmallMap<NodeId, NodeIdConflictState>,
+    warnings: PeerWarnings,
 }
 
 /// The first and the last rejection of a node's second process, and the address of that process.
 struct NodeIdConflictState {
-    first: Instant,
-    last: Instant,
+    first: Time,
+    last: Time,
     at: SocketAddr,
 }
 
@@ -93,13 +96,13 @@ impl PeerProcessTable {
     }
 
     /// Records the rejection of a node's second process at `address`.
-    fn reject(&mut self, node: NodeId, address: SocketAddr, now: Instant) {
+    fn reject(&mut self, node: NodeId, address: SocketAddr, now: Time) {
         let rejections = self.rejected.entry(node).or_insert(NodeIdConflictState {
             first: now,
             last: now,
             at: address,
         });
-        if now.duration_since(rejections.last) > INCIDENT_GAP_MAX {
+        if now.since(rejections.last) > INCIDENT_GAP_MAX {
             rejections.first = now;
         }
         rejections.last = now;
@@ -111,70 +114,59 @@ impl PeerProcessTable {
     /// also rejected until its old connection times out.
     fn duplicates(
         &self,
-        now: Instant,
+        now: Time,
         at_least: Duration,
     ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let rejected = self.rejected.iter().filter(move |(_, rejections)| {
-            now.duration_since(rejections.last) <= INCIDENT_GAP_MAX
-                && rejections.last.duration_since(rejections.first) > at_least
+            now.since(rejections.last) <= INCIDENT_GAP_MAX
+                && rejections.last.since(rejections.first) > at_least
         });
         rejected.map(|(node, rejections)| (*node, rejections.at))
     }
-}
 
-impl Driver {
-    /// Checks the process id in a peer's request, if it has one. Returns false if the sender is a
+    /// Checks the id `open` that a node's process has sent. Returns false if the sender is a
     /// duplicate, in which case its connection is closed and the caller must ignore the request.
-    pub(super) fn admit_peer_process(
+    /// `is_verified` says whether the dial-back has refused duplicates already.
+    pub(super) fn admit(
         &mut self,
+        now: Time,
         id: ConnectionId,
-        node: NodeId,
-        request: &ReplicaRequest,
+        open: u128,
+        is_verified: bool,
+        peers: &mut PeerTable,
+        roster: &Roster,
     ) -> bool {
-        let open = match request {
-            ReplicaRequest::Maintenance(maintenance) => match &**maintenance {
-                MaintenanceRequest::CommitReport(report) => report.open,
-                _ => return true,
-            },
-            _ => return true,
-        };
-        let address = |id: ConnectionId| Some(self.connections.get(id)?.sender.remote_address());
-        let Some(from) = address(id) else {
-            return true;
-        };
-        let is_verified = self.config.address_book.borrow().is_enforced();
+        let link = peers.get(id).expect("a request has just arrived");
+        let node = link.direction.node().expect("only nodes send their id");
+        let from = link.sender.remote_address();
         let dialled = if is_verified {
             Some(from)
         } else {
-            self.connections.dialled(node).and_then(address)
+            peers
+                .dialled_link(node)
+                .map(|link| link.sender.remote_address())
         };
         let process = PeerProcess { node, open, from };
-        let (rejected, accepted_at, rejected_at) = match self.processes.check(id, process, dialled)
-        {
+        let (rejected, accepted_at, rejected_at) = match self.check(id, process, dialled) {
             ProcessAdmission::Accepted => return true,
             ProcessAdmission::Replaces(other, replaced) => (other, from, replaced),
             ProcessAdmission::Rejected(existing) => (id, existing, from),
         };
-        let name = self.peers.get(&node).cloned().unwrap_or_default();
+        let name = roster.names().get(&node).cloned().unwrap_or_default();
         let reason = format!("duplicate node identity: {name} is already running at {accepted_at}");
-        self.close_connection(rejected, &reason);
+        peers.close(now, rejected, &reason);
         if accepted_at == rejected_at {
             // The peer has restarted. Close the outbound connection if it is older than the idle
             // timeout, because it must then lead to the old process.
-            if let Some(id) = self.connections.dialled(node)
-                && let Some(link) = self.connections.get(id)
-                && link.opened_at.elapsed() > self.timers.max_idle
+            if let Some(link) = peers.dialled_link(node)
+                && now.since(link.opened_at) > peers.timers().max_idle
             {
-                self.close_connection(id, "peer restarted");
+                peers.close_dialled(now, node, "peer restarted");
             }
         } else if !is_verified {
-            self.processes.reject(node, rejected_at, Instant::now());
-            let is_duplicate = self.duplicates().any(|(copied, _)| copied == node);
-            if is_duplicate
-                && self
-                    .warnings
-                    .should_log(PeerWarning::DuplicateProcess, &name)
-            {
+            self.reject(node, rejected_at, now);
+            let is_duplicate = self.report(now, peers, roster).any(|copy| copy.id == node);
+            if is_duplicate && self.warnings.should_log(&name) {
                 tracing::warn!(
                     node = name,
                     at = %accepted_at,
@@ -187,28 +179,32 @@ impl Driver {
         rejected != id
     }
 
-    /// Reports a process that is not at its node's address.
-    pub(super) fn on_refused_peer(&mut self, peer: &RefusedPeer) {
+    /// Handles a process that is not at its node's address.
+    pub(super) fn on_refused(&mut self, now: Time, peer: &RefusedPeer, peers: &mut PeerTable) {
         if peer.is_duplicate {
-            self.processes.reject(peer.node, peer.from, Instant::now());
+            self.reject(peer.node, peer.from, now);
             // At level 1, this node may have dialled the duplicate at its observed address.
-            if let Some(id) = self.connections.dialled(peer.node)
-                && let Some(link) = self.connections.get(id)
+            if let Some(link) = peers.dialled_link(peer.node)
                 && link.sender.remote_address() == peer.from
             {
-                self.close_connection(id, &peer.reason);
+                peers.close_dialled(now, peer.node, &peer.reason);
             }
         }
-        let name = match self.peers.get(&peer.node) {
+    }
+
+    pub(super) fn log_refusal(
+        &mut self,
+        env: &Environment<'_>,
+        peer: &RefusedPeer,
+        roster: &Roster,
+    ) {
+        let name = match roster.names().get(&peer.node) {
             Some(name) => name.clone(),
             None => Identity::Node(peer.node.0).to_string(),
         };
-        if self
-            .warnings
-            .should_log(PeerWarning::DuplicateProcess, &name)
-        {
+        if self.warnings.should_log(&name) {
             tracing::warn!(
-                node = self.config.name,
+                node = env.config.name,
                 peer = name,
                 from = %peer.from,
                 reason = quorate_access::audit::bounded(&peer.reason),
@@ -217,23 +213,34 @@ impl Driver {
         }
     }
 
-    /// The processes that run with a copy of another node's files, by node.
-    fn duplicates(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let at_least = self.max_tolerated_silence() * 2;
-        self.processes.duplicates(Instant::now(), at_least)
+    /// The processes that run with a copy of another node's files, as entries for the status.
+    pub(super) fn report(
+        &self,
+        now: Time,
+        peers: &PeerTable,
+        roster: &Roster,
+    ) -> impl Iterator<Item = NonMember> {
+        let at_least = peers.max_tolerated_silence() * 2;
+        self.duplicates(now, at_least)
+            .map(|(node, address)| NonMember {
+                id: node,
+                name: roster.names().get(&node).cloned().unwrap_or_default(),
+                quic: address.to_string(),
+                is_duplicate: true,
+                http: String::new(),
+                has_left: false,
+            })
     }
+}
 
-    /// Returns the duplicate processes as entries for the cluster status.
-    pub(super) fn duplicate_processes(&self) -> impl Iterator<Item = NonMember> {
-        self.duplicates().map(|(node, address)| NonMember {
-            id: node,
-            name: self.peers.get(&node).cloned().unwrap_or_default(),
-            quic: address.to_string(),
-            is_duplicate: true,
-            http: String::new(),
-            has_left: false,
-        })
+/// The process id in a peer's request, if it has one.
+pub(super) fn reported_id(request: &ReplicaRequest) -> Option<u128> {
+    if let ReplicaRequest::Maintenance(maintenance) = request
+        && let MaintenanceRequest::CommitReport(report) = &**maintenance
+    {
+        return Some(report.open);
     }
+    None
 }
 
 #[cfg(test)]
@@ -296,11 +303,11 @@ mod tests {
     #[test]
     fn only_processes_that_are_rejected_repeatedly_are_reported() {
         let mut all = PeerProcessTable::default();
-        let start = Instant::now();
+        let start = Time::default();
         let second = Duration::from_secs(1);
         let copy = process(2, 7503);
         let mut rejected = |after| {
-            let now = start + second * after;
+            let now = start.after(second * after);
             all.reject(copy.node, copy.from, now);
             let copies: Vec<_> = all.duplicates(now, second).collect();
             assert!(copies.is_empty() || copies == [(copy.node, copy.from)]);
@@ -309,7 +316,7 @@ mod tests {
         assert!(!rejected(0) && !rejected(1) && rejected(2) && rejected(3));
         assert!(!rejected(30) && !rejected(31) && rejected(32));
         assert_eq!(
-            all.duplicates(start + second * 43, second).count(),
+            all.duplicates(start.after(second * 43), second).count(),
             0,
             "gone"
         );

@@ -1,152 +1,236 @@
-//! The peer list and the readiness of this node.
+//! The nodes that this node dials: the nodes of the live layouts, running nodes that are in no
+//! layout and, for a while, nodes that have left the layouts.
 
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use quorate_node::SmallMap;
+use quorate_gossip::Member;
+use quorate_node::{Node, SmallMap, Time};
+use quorate_protocol::{LiveLayouts, NonMember};
 use quorate_ring::{NodeId, NodeSpec};
 
-use super::Driver;
+use crate::host::same_host::SameHostDetector;
+use crate::node::environment::Environment;
+use crate::node::peers::address_book::AddressBook;
 use crate::node::peers::gossip::{self, LocalGossipState};
+use crate::node::peers::table::PeerTable;
+use crate::node::peers::tasks::PeerChannels;
+use crate::node::removal::Removal;
+use crate::observe::machine_log::{CommonLine, info_or_debug};
 
 /// How long to keep connections to nodes that left the layout, so that they can complete forwarded
 /// requests. Also applies to nodes that may be about to join.
-pub(super) const EXTRA_PEER_TIME: Duration = Duration::from_secs(30);
+const EXTRA_PEER_TIME: Duration = Duration::from_secs(30);
 
-/// After its start, a node waits up to this long for connections with all other nodes, in both
-/// directions, before it reports that it is ready. A client that waited for all nodes of a new
-/// cluster can then use all replicas. Nodes that are running connect within tens of milliseconds. A
-/// node that is down delays the readiness of the others by this time.
-const START_TIME_MAX: Duration = Duration::from_secs(1);
+pub(super) struct Roster {
+    channels: PeerChannels,
+    names: SmallMap<NodeId, String>,
+    /// Nodes outside all layouts that are dialled nevertheless, until the given time. They have
+    /// just left, or may be about to join.
+    extra_peers: SmallMap<NodeId, (NodeSpec, Time)>,
+    /// The other nodes of the cluster according to gossip, including nodes in no layout.
+    gossip_members: Vec<Member>,
+    /// Whether the layouts, the gossip members or the connections have changed.
+    is_stale: bool,
+    same_host: SameHostDetector,
+}
 
-impl Driver {
-    /// Builds the roster of nodes to dial: the nodes of the live layouts, running nodes that are in
-    /// no layout and, for a while, nodes that have left the layouts.
-    pub(super) fn refresh_roster(&mut self) {
-        let now = Instant::now();
-        self.is_roster_stale = false;
-        self.update_timers();
+impl Roster {
+    pub(super) fn new(env: &Environment<'_>, node: &Node, channels: PeerChannels) -> Self {
+        Roster {
+            channels,
+            names: SmallMap::new(),
+            extra_peers: SmallMap::new(),
+            gossip_members: Vec::new(),
+            is_stale: false,
+            same_host: SameHostDetector::new(node.layouts().newest().cluster(), env.checked.id),
+        }
+    }
+
+    pub(super) fn names(&self) -> &SmallMap<NodeId, String> {
+        &self.names
+    }
+
+    /// The nodes with the addresses at which they are dialled.
+    pub(super) fn dialled(&self) -> Vec<NodeSpec> {
+        self.channels.roster.borrow().clone()
+    }
+
+    /// The other nodes of the live layouts, with their names.
+    pub(super) fn members(&self, layouts: &LiveLayouts) -> impl Iterator<Item = (NodeId, &str)> {
+        self.names
+            .iter()
+            .filter(|(node, _)| layouts.node(**node).is_some())
+            .map(|(node, name)| (*node, name.as_str()))
+    }
+
+    pub(super) fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    pub(super) fn is_stale(&self, now: Time) -> bool {
+        self.is_stale || self.extra_peers.values().any(|(_, until)| *until <= now)
+    }
+
+    pub(super) fn set_gossip_members(&mut self, members: Vec<Member>) {
+        self.gossip_members = members;
+        self.is_stale = true;
+    }
+
+    /// Dials nodes that may be about to join.
+    pub(super) fn add_extra_peers(&mut self, now: Time, nodes: Vec<NodeSpec>) {
+        for spec in nodes {
+            self.extra_peers
+                .insert(spec.id, (spec, now.after(EXTRA_PEER_TIME)));
+        }
+        self.is_stale = true;
+    }
+
+    /// Logs that a peer is up, and returns the peers on this host.
+    pub(super) fn on_up(
+        &mut self,
+        env: &Environment<'_>,
+        node: NodeId,
+        address: SocketAddr,
+    ) -> Option<Vec<u64>> {
+        info_or_debug!(
+            env.claim_log_line(CommonLine::Up(node)),
+            node = env.config.name,
+            peer = self.names.get(&node),
+            %address,
+            "up"
+        );
+        self.same_host.locate(node);
+        self.same_host.report()
+    }
+
+    pub(super) fn on_down(
+        &mut self,
+        env: &Environment<'_>,
+        node: NodeId,
+        reason: &str,
+        is_stopping: bool,
+    ) {
+        // The node's address may have changed.
+        self.is_stale = true;
+        // Colocated nodes stop together, and would report each other.
+        let is_expected = is_stopping && env.log.is_colocated(node);
+        info_or_debug!(
+            !is_expected && env.claim_log_line(CommonLine::Down(node, reason.to_owned())),
+            node = env.config.name,
+            peer = self.names.get(&node),
+            %reason,
+            "down"
+        );
+    }
+
+    /// Returns the next roster, and closes the connections that it does not have.
+    pub(super) fn rebuild(
+        &mut self,
+        env: &Environment<'_>,
+        now: Time,
+        layouts: &LiveLayouts,
+        book: &AddressBook,
+        peers: &mut PeerTable,
+    ) -> SmallMap<NodeId, NodeSpec> {
+        self.is_stale = false;
         let mut all: SmallMap<NodeId, NodeSpec> = SmallMap::new();
-        for layout in self.node.layouts().all() {
+        for layout in layouts.all() {
             all.extend(layout.nodes().iter().map(|spec| (spec.id, spec.clone())));
         }
-        all.remove(&self.config.id);
-        let book = self.build_address_book();
-        self.publish_address_book(&book);
+        all.remove(&env.checked.id);
         for (_, spec) in all.iter_mut() {
             if let Some(address) = book.address_of(spec.id) {
                 address.clone_into(&mut spec.quic);
             }
         }
-        let announced = match &self.config.advertise {
+        let announced = match &env.config.advertise {
             Some(advertised) if !book.is_enforced() => advertised,
             _ => book.own_address(),
         };
-        self.config.local_info.send_replace(LocalGossipState {
-            layout: self.layout_version(),
+        self.channels.local_info.send_replace(LocalGossipState {
+            layout: layouts.newest().version(),
             quic: announced.to_owned(),
         });
         let members: Vec<NodeSpec> = all.values().cloned().collect();
-        self.config.layout_members.send_if_modified(|known| {
+        self.channels.layout_members.send_if_modified(|known| {
             let has_changed = *known != members;
             *known = members;
             has_changed
         });
-        let before = self.config.roster.borrow().clone();
+        let before = self.dialled();
         let connected = |node| {
             let spec = &before[before.binary_search_by_key(&node, |spec| spec.id).ok()?];
-            self.connections.is_dialled(node).then(|| spec.quic.clone())
+            peers.is_up(node).then(|| spec.quic.clone())
         };
         let keeps_addresses = book.is_authoritative();
         gossip::update_roster(&mut all, &self.gossip_members, keeps_addresses, connected);
-        for spec in self.config.roster.borrow().iter() {
+        for spec in &before {
             if !all.contains_key(&spec.id) && !self.extra_peers.contains_key(&spec.id) {
                 self.extra_peers
-                    .insert(spec.id, (spec.clone(), now + EXTRA_PEER_TIME));
+                    .insert(spec.id, (spec.clone(), now.after(EXTRA_PEER_TIME)));
             }
         }
         self.extra_peers
             .retain(|node, (_, until)| *until > now && !all.contains_key(node));
         let extra_peers = self.extra_peers.values().map(|(spec, _)| spec.clone());
         all.extend(extra_peers.map(|spec| (spec.id, spec)));
-        for stale in before.iter().filter(|spec| {
-            all.get(&spec.id)
-                .is_none_or(|current| current.quic != spec.quic)
-        }) {
-            if let Some(id) = self.connections.dialled(stale.id) {
-                self.close_connection(id, "node removed from layout or address changed");
+        for spec in &before {
+            if all.get(&spec.id).is_none_or(|next| next.quic != spec.quic) {
+                peers.close_dialled(now, spec.id, "node removed from layout or address changed");
             }
         }
-        self.peers = all
+        all
+    }
+
+    /// Starts dialling the result of [`Roster::rebuild`], and returns the peers on this host.
+    pub(super) fn publish(
+        &mut self,
+        env: &Environment<'_>,
+        all: SmallMap<NodeId, NodeSpec>,
+    ) -> Option<Vec<u64>> {
+        self.names = all
             .values()
             .map(|spec| (spec.id, spec.name.clone()))
             .collect();
         self.same_host.retain(|node| all.contains_key(node));
-        self.node.set_same_host_peers(self.same_host.report());
         let roster: Vec<NodeSpec> = all.into_iter().map(|(_, spec)| spec).collect();
-        if roster != before {
-            self.metrics.add_peers(self.peers.values());
-            self.config.roster.send_replace(roster);
+        if roster != *self.channels.roster.borrow() {
+            env.metrics.add_peers(self.names.values());
+            self.channels.roster.send_replace(roster);
         }
-        self.check_decommission();
-        self.update_readiness();
+        self.same_host.report()
     }
 
-    /// Rebuilds the roster if it is marked as stale, or if an entry in `extra_peers` has expired.
-    pub(super) fn refresh_stale_roster(&mut self) {
-        let now = Instant::now();
-        if self.is_roster_stale || self.extra_peers.values().any(|(_, until)| *until <= now) {
-            self.refresh_roster();
+    /// Returns the nodes outside the layouts that still have access: running nodes, and former
+    /// members that were not revoked.
+    pub(super) fn non_members(
+        &self,
+        layouts: &LiveLayouts,
+        removal: &Removal,
+        peers: &PeerTable,
+    ) -> Vec<NonMember> {
+        let revoked = removal.revocations();
+        let has_left =
+            |node| removal.generation_after_removal(node, layouts) > Some(revoked.node(node));
+        // Hide revoked nodes, which gossip keeps reporting for a while.
+        let is_hidden = |node: NodeId| {
+            let is_revoked = revoked.node(node) > 0 && !peers.is_up(node);
+            layouts.node(node).is_some() || is_revoked
+        };
+        let mut all = gossip::non_members(&self.gossip_members, is_hidden, has_left);
+        for spec in removal.past_members() {
+            if has_left(spec.id) && all.iter().all(|node| node.id != spec.id) {
+                all.push(NonMember {
+                    id: spec.id,
+                    name: spec.name.clone(),
+                    quic: spec.quic.clone(),
+                    http: spec.http.clone(),
+                    has_left: true,
+                    is_duplicate: false,
+                });
+            }
         }
-    }
-
-    /// Whether a live layout contains this node.
-    pub(super) fn is_member(&self, node: NodeId) -> bool {
-        self.node.layouts().node(node).is_some()
-    }
-
-    /// The version of the sans-I/O node's latest layout.
-    pub(super) fn layout_version(&self) -> u64 {
-        self.node.layouts().newest().version()
-    }
-
-    /// Describes what startup is still waiting for, apart from the conditions that the sans-I/O
-    /// node tracks.
-    fn pending_startup_step(&self) -> Option<String> {
-        if let Some(refusal) = self.config.dialback.own_refusal() {
-            return Some(refusal);
-        }
-        if self.config.frontends.access.requires_token && !self.config.access.is_loaded() {
-            return Some("loading client credentials".to_owned());
-        }
-        if !self.is_starting {
-            return None;
-        }
-        let others = self.peers.iter().filter(|(node, _)| self.is_member(**node));
-        let missing: Vec<&str> = others
-            .filter(|(node, _)| {
-                let connections = &self.connections;
-                !connections.is_dialled(**node) || connections.accepted(**node).is_none()
-            })
-            .map(|(_, name)| name.as_str())
-            .collect();
-        (!missing.is_empty()).then(|| format!("connecting to {}", missing.join(", ")))
-    }
-
-    /// Updates the readiness that the sans-I/O node and the gateway report. Once a node has been
-    /// connected with all others, losing one of them does not make it unready.
-    pub(super) fn update_readiness(&mut self) {
-        self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
-        let departed = self.removal.state().not_ready_reason();
-        let has_left = departed.is_some();
-        let awaited = departed.clone().or_else(|| self.pending_startup_step());
-        self.node.set_not_ready_reason(awaited);
-        let ready = departed.map_or_else(|| self.node.ready(), Err);
-        self.is_starting &= ready.is_err();
-        self.readiness.set(ready);
-        let is_member = self.is_member(self.config.id) && !has_left;
-        self.config
-            .handle
-            .is_member
-            .store(is_member, std::sync::atomic::Ordering::Relaxed);
+        all
     }
 }

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Instant;
 
 use quorate_node::{PeerLink, SmallMap};
+use quorate_protocol::LiveLayouts;
 use quorate_ring::NodeId;
-use quorate_transport::{Identity, Priority};
+use quorate_transport::Priority;
 
-use super::Driver;
-use crate::node::event::{ConnectionId, Direction};
+use crate::node::environment::Environment;
+use crate::node::event::ConnectionId;
+use crate::node::peers::table::PeerTable;
 
 /// The weight of the latest second in the exponential moving average of the rate, which smooths
 /// bursty traffic.
@@ -30,24 +32,25 @@ impl TrafficMeter {
     pub(super) fn note_overflow(&mut self, id: ConnectionId) {
         self.overflowed.insert(id);
     }
-}
 
-impl Driver {
     /// Measures all connections to nodes, and counts the bytes sent to other regions.
-    pub(super) fn measure_traffic(&mut self) -> BTreeMap<NodeId, PeerLink> {
+    pub(super) fn measure(
+        &mut self,
+        env: &Environment<'_>,
+        peers: &PeerTable,
+        layouts: &LiveLayouts,
+    ) -> BTreeMap<NodeId, PeerLink> {
         let now = Instant::now();
         let mut sent = HashMap::new();
         let mut bytes: SmallMap<NodeId, u64> = SmallMap::new();
         let mut links: BTreeMap<NodeId, PeerLink> = BTreeMap::new();
-        for (id, link) in self.connections.iter() {
-            let node = match link.direction {
-                Direction::Dialled(node) => node,
-                Direction::Accepted(Identity::Node(node)) => NodeId(node),
-                Direction::Accepted(Identity::Client(_)) => continue,
+        for (id, link) in peers.iter() {
+            let Some(node) = link.direction.node() else {
+                continue;
             };
             let total = link.sender.sent_bytes();
-            let before = self.traffic.sent.get(id).copied().unwrap_or(0);
-            sent.insert(*id, total);
+            let before = self.sent.get(&id).copied().unwrap_or(0);
+            sent.insert(id, total);
             *bytes.entry(node).or_default() += total.saturating_sub(before);
             let round_trip = link.sender.rtt();
             let round_trip_min = link.sender.min_rtt();
@@ -60,20 +63,23 @@ impl Driver {
             peer.round_trip_min = peer.round_trip_min.min(round_trip_min);
             let queued = link.sender.unsent() + link.sender.queued_with_priority(Priority::Lowest);
             peer.queued_bytes += queued as u64;
-            peer.has_dropped |= self.traffic.overflowed.contains(id);
+            peer.has_dropped |= self.overflowed.contains(&id);
         }
-        self.traffic.overflowed.clear();
+        self.overflowed.clear();
         // The first measurement covers the unknown time since the start, so it gives no rate.
         let seconds = self
-            .traffic
             .measured_at
             .replace(now)
             .map(|last| now.duration_since(last).as_secs_f64().max(0.1));
+        let region = |node| layouts.node(node).map(|spec| spec.region.as_str());
         for (node, bytes) in bytes {
-            self.count_sent(node, bytes);
+            if let (Some(from), Some(to)) = (region(env.checked.id), region(node))
+                && from != to
+            {
+                env.metrics.record_region_bytes(from, to, bytes);
+            }
             if let (Some(seconds), Some(link)) = (seconds, links.get_mut(&node)) {
                 let before = self
-                    .traffic
                     .links
                     .get(&node)
                     .map_or(0.0, |link| link.bytes_per_second as f64);
@@ -81,18 +87,8 @@ impl Driver {
                 link.bytes_per_second = (before + (rate - before) * LAST_SECOND_WEIGHT) as u64;
             }
         }
-        self.traffic.sent = sent;
-        self.traffic.links.clone_from(&links);
+        self.sent = sent;
+        self.links.clone_from(&links);
         links
-    }
-
-    fn count_sent(&self, node: NodeId, bytes: u64) {
-        let layouts = self.node.layouts();
-        let region = |node| layouts.node(node).map(|spec| spec.region.as_str());
-        if let (Some(from), Some(to)) = (region(self.config.id), region(node))
-            && from != to
-        {
-            self.metrics.record_region_bytes(from, to, bytes);
-        }
     }
 }

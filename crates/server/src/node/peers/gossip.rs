@@ -20,6 +20,7 @@ use quorate_transport::{DatagramReceiver, Endpoint, ExpectedPeer, Identity, Send
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::dialback::Dialback;
+use crate::config::ValidatedConfig;
 use crate::node::event::{ConnectionId, Event, EventSender};
 use crate::observe::metrics::Metrics;
 
@@ -133,6 +134,19 @@ pub(crate) struct GossipTask {
     pub(crate) transport: GossipTransport,
     pub(crate) events: EventSender,
     pub(crate) metrics: Arc<Metrics>,
+}
+
+/// Creates the gossip state machine, with the identity that this node advertises.
+pub(crate) fn new_core(checked: &ValidatedConfig, generation: u64) -> Gossip {
+    let ValidatedConfig { config, own, .. } = checked;
+    let identity = quorate_gossip::Identity {
+        node: own.id,
+        generation,
+        name: own.name.clone(),
+        quic: config.advertise.as_ref().unwrap_or(&own.quic).clone(),
+        http: own.http.clone(),
+    };
+    Gossip::new(identity, rand::random())
 }
 
 /// Runs gossip until `leave` is signalled, and then announces that this node leaves.

@@ -82,15 +82,21 @@ impl ReconnectPolicy {
     }
 }
 
+/// What the tasks of all connections share.
+#[derive(Clone)]
+pub(crate) struct LinkContext {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) events: EventSender,
+    pub(crate) redials: ReconnectPolicy,
+    pub(crate) transport: GossipTransport,
+    pub(crate) dialback: Dialback,
+    pub(crate) log: MachineLog,
+}
+
 /// Keeps a connection open to each node in the roster. Never returns, but propagates panics.
 pub(crate) async fn maintain_connections(
-    endpoint: Endpoint,
-    events: EventSender,
-    redials: ReconnectPolicy,
-    transport: GossipTransport,
+    cx: LinkContext,
     mut roster: watch::Receiver<Vec<NodeSpec>>,
-    dialback: Dialback,
-    log: MachineLog,
 ) {
     let mut dials = JoinSet::new();
     let mut running: SmallMap<NodeId, (NodeSpec, AbortHandle)> = SmallMap::new();
@@ -106,15 +112,7 @@ pub(crate) async fn maintain_connections(
         });
         for spec in wanted {
             running.entry(spec.id).or_insert_with(|| {
-                let dial = maintain_connection(
-                    endpoint.clone(),
-                    events.clone(),
-                    spec.clone(),
-                    dialback.clone(),
-                    redials.clone(),
-                    transport.clone(),
-                    log.clone(),
-                );
+                let dial = maintain_connection(cx.clone(), spec.clone());
                 (spec, dials.spawn(dial))
             });
         }
@@ -138,15 +136,15 @@ pub(crate) async fn maintain_connections(
 }
 
 /// Keeps a connection to one node open until the task is aborted.
-async fn maintain_connection(
-    endpoint: Endpoint,
-    events: EventSender,
-    peer: NodeSpec,
-    dialback: Dialback,
-    redials: ReconnectPolicy,
-    transport: GossipTransport,
-    log: MachineLog,
-) {
+async fn maintain_connection(cx: LinkContext, peer: NodeSpec) {
+    let LinkContext {
+        endpoint,
+        events,
+        redials,
+        transport,
+        dialback,
+        log,
+    } = cx;
     let redial = &*redials.redial_signal(peer.id);
     let mut retries = 0;
     let mut disconnected_since = Instant::now();
@@ -315,42 +313,33 @@ async fn dial(
 /// The task that reads one accepted connection to its end.
 pub(crate) type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What the readers of inbound connections share.
-#[derive(Clone)]
-pub(crate) struct Inbound {
-    pub(crate) events: EventSender,
-    pub(crate) redials: ReconnectPolicy,
-    pub(crate) transport: GossipTransport,
-    pub(crate) dialback: Dialback,
-}
-
 /// Accepts connections until the endpoint is closed. Each connection's reader is sent to another
 /// task, because the readers must outlive this task.
 pub(crate) async fn accept(
     mut acceptor: Acceptor,
-    inbound: Inbound,
+    cx: LinkContext,
     access: CredentialCache,
     mut clients: ClientLimits,
     readers: UnboundedSender<ReaderTask>,
 ) {
     while let Some(connection) = acceptor.accept().await {
-        let inbound = inbound.clone();
+        let cx = cx.clone();
         let reader: ReaderTask = match connection.peer().clone() {
-            Identity::Node(_) => Box::pin(read_from_node(inbound, connection)),
+            Identity::Node(_) => Box::pin(read_from_node(cx, connection)),
             Identity::Client(name) => {
                 let (sender, receiver) = connection.split();
                 let Some(client) = clients.admit(&name, &sender, &access) else {
                     continue;
                 };
-                let id = inbound.events.next_connection_id();
+                let id = cx.events.next_connection_id();
                 let generation = sender.peer_name().generation;
                 let direction = Direction::Accepted(sender.peer().clone());
-                inbound.events.push(Event::Opened(id, direction, sender));
+                cx.events.push(Event::Opened(id, direction, sender));
                 let access = access.clone();
                 Box::pin(async move {
                     access.refresh_for_client(&name, generation).await;
-                    inbound.dialback.wait_for_first_dials().await;
-                    client.read(&inbound.events, id, receiver).await;
+                    cx.dialback.wait_for_first_dials().await;
+                    client.read(&cx.events, id, receiver).await;
                 })
             }
         };
@@ -361,11 +350,11 @@ pub(crate) async fn accept(
 }
 
 /// Verifies the address of a node that has dialled this one, and then reads its connection.
-async fn read_from_node(inbound: Inbound, mut connection: Connection) {
-    let Some(mut check) = inbound.dialback.read_opening(&mut connection).await else {
+async fn read_from_node(cx: LinkContext, mut connection: Connection) {
+    let Some(mut check) = cx.dialback.read_opening(&mut connection).await else {
         return;
     };
-    let events = &inbound.events;
+    let events = &cx.events;
     let node = check.node();
     let from = connection.remote_address();
     let report = |refusal: Refusal| {
@@ -376,7 +365,7 @@ async fn read_from_node(inbound: Inbound, mut connection: Connection) {
             reason: refusal.to_string(),
         }));
     };
-    inbound.redials.notify(node);
+    cx.redials.notify(node);
     if let Err(refusal) = check.admit(&connection).await {
         return report(refusal);
     }
@@ -384,7 +373,7 @@ async fn read_from_node(inbound: Inbound, mut connection: Connection) {
     let sender = connection.sender();
     let direction = Direction::Accepted(sender.peer().clone());
     events.push(Event::Opened(id, direction, sender.clone()));
-    let mut reading = pin!(read(events, &inbound.transport, id, connection, Vec::new()));
+    let mut reading = pin!(read(events, &cx.transport, id, connection, Vec::new()));
     tokio::select! {
         () = &mut reading => {}
         refusal = check.wait_for_refusal() => {

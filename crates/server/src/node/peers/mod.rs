@@ -4,5 +4,7 @@ pub(crate) mod address_book;
 pub(crate) mod clients;
 pub(crate) mod dialback;
 pub(crate) mod gossip;
-pub(crate) mod links;
+mod links;
 mod own_address;
+pub(crate) mod table;
+pub(crate) mod tasks;

@@ -1,15 +1,12 @@
-//! Cross-timestamping of the wall clock and the monotonic clock.
+//! The node's monotonic clock, and its cross-timestamping with the wall clock.
 //!
 //! The sans-I/O node derives the timestamps of writes from the offset between these clocks. Any
 //! delay between the two readings becomes clock skew, so that an earlier write can win over a later
 //! one.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use quorate_node::{Input, Time};
-
-use super::Driver;
+use quorate_node::Time;
 
 /// The number of clock readings. The thread may be preempted during a reading, so the fastest one
 /// is used.
@@ -18,52 +15,69 @@ const READINGS: usize = 3;
 /// A change of the offset by this much is reported at once, instead of with the next host sample.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
-impl Driver {
-    /// Returns the monotonic time and the matching wall-clock time, for the sans-I/O node.
-    pub(super) fn read_wall_clock(&mut self) -> (Time, u64) {
-        let (now, clock_ms) = read(|| self.now(), || UNIX_EPOCH.elapsed().ok());
-        let offset = Duration::from_millis(clock_ms).checked_sub(Duration::from_micros(now.0));
-        self.wall_clock_offset = offset;
-        (now, clock_ms)
+/// The monotonic clock of the sans-I/O types. It reads zero at the node's start.
+#[derive(Clone, Copy)]
+pub(super) struct Clock {
+    origin: Instant,
+}
+
+impl Clock {
+    /// Starts a clock whose origin is the start of the wall clock's current millisecond.
+    ///
+    /// The node adds the whole milliseconds of its monotonic clock to the wall-clock time at the
+    /// origin. With any other origin, that sum would often be a millisecond off, so that `PTTL`
+    /// could exceed the TTL that a client has just set. After a step of the wall clock or a
+    /// suspension, the sum may be a millisecond off in either direction, until the node restarts.
+    pub(super) fn aligned() -> Clock {
+        let start = Instant::now();
+        let unaligned = Clock { origin: start };
+        let (_, offset) = read_offset(|| unaligned.now(), || UNIX_EPOCH.elapsed().ok());
+        let fraction = offset.map_or(0, |offset| offset.subsec_micros() % 1_000);
+        let fraction = Duration::from_micros(fraction.into());
+        let origin = start.checked_sub(fraction).unwrap_or(start);
+        Clock { origin }
     }
 
-    /// Reports a step of the wall clock. After a suspension, the node would otherwise handle the
-    /// first requests with the time from before it.
-    pub(super) fn check_wall_clock(&mut self, now: Instant) {
-        let (Some(offset), Ok(actual)) = (self.wall_clock_offset, UNIX_EPOCH.elapsed()) else {
-            return;
-        };
-        let expected = offset + now.duration_since(self.origin);
-        if actual.abs_diff(expected) >= STEP_MIN {
-            let (now, clock_ms) = self.read_wall_clock();
-            self.node
-                .handle(now, Input::ClockStep(clock_ms), &mut self.outputs);
-        }
+    pub(super) fn now(self) -> Time {
+        self.time_at(Instant::now())
     }
 
-    /// Passes the node's clock correction to the frontends and the credential cache.
-    pub(super) fn publish_clock_correction(&self) {
-        let correction_ms = self.node.clock_correction_ms();
-        self.config
-            .clock_correction_ms
-            .store(correction_ms, Ordering::Relaxed);
+    pub(super) fn time_at(self, instant: Instant) -> Time {
+        Time(instant.duration_since(self.origin).as_micros() as u64)
+    }
+
+    pub(super) fn instant(self, time: Time) -> Instant {
+        self.origin + uptime(time)
     }
 }
 
-/// Returns the origin for a node's monotonic clock: the start of the wall clock's current
-/// millisecond.
-///
-/// The node adds the whole milliseconds of its monotonic clock to the wall-clock time at the
-/// origin. With any other origin, that sum would often be a millisecond off, so that `PTTL` could
-/// exceed the TTL that a client has just set. After a step of the wall clock or a suspension, the
-/// sum may be a millisecond off in either direction, until the node restarts.
-pub(super) fn aligned_origin() -> Instant {
-    let start = Instant::now();
-    let monotonic = || Time(start.elapsed().as_micros() as u64);
-    let (_, offset) = read_offset(monotonic, || UNIX_EPOCH.elapsed().ok());
-    let fraction = offset.map_or(0, |offset| offset.subsec_micros() % 1_000);
-    let fraction = Duration::from_micros(fraction.into());
-    start.checked_sub(fraction).unwrap_or(start)
+/// The time from the node's start until `now`.
+pub(super) fn uptime(now: Time) -> Duration {
+    Duration::from_micros(now.0)
+}
+
+/// The wall clock, as last reported to the sans-I/O node.
+#[derive(Default)]
+pub(super) struct WallClock {
+    /// The wall-clock time at the origin of the monotonic clock.
+    offset: Option<Duration>,
+}
+
+impl WallClock {
+    /// Returns the monotonic time and the matching wall-clock time, for the sans-I/O node.
+    pub(super) fn read(&mut self, clock: Clock) -> (Time, u64) {
+        let (now, clock_ms) = read(|| clock.now(), || UNIX_EPOCH.elapsed().ok());
+        self.offset = Duration::from_millis(clock_ms).checked_sub(uptime(now));
+        (now, clock_ms)
+    }
+
+    /// Returns a new reading if the wall clock has stepped. After a suspension, the node would
+    /// otherwise handle the first requests with the time from before it.
+    pub(super) fn detect_step(&mut self, clock: Clock, now: Time) -> Option<(Time, u64)> {
+        let expected = self.offset? + uptime(now);
+        let actual = UNIX_EPOCH.elapsed().ok()?;
+        (actual.abs_diff(expected) >= STEP_MIN).then(|| self.read(clock))
+    }
 }
 
 /// Reads both clocks, and returns the monotonic time and the matching wall-clock time.
@@ -125,12 +139,11 @@ mod tests {
         const READING_ERROR: Duration = Duration::from_micros(50);
         let wall = || UNIX_EPOCH.elapsed().unwrap();
         for pause_us in (0..1_000).step_by(20) {
-            let origin = aligned_origin();
-            let monotonic = || Time(origin.elapsed().as_micros() as u64);
+            let clock = Clock::aligned();
             // Vary the position within the millisecond.
             std::thread::sleep(Duration::from_micros(pause_us));
             let earliest_ms = (wall() - READING_ERROR).as_millis();
-            let (_, clock_ms) = read(monotonic, || Some(wall()));
+            let (_, clock_ms) = read(|| clock.now(), || Some(wall()));
             let latest_ms = (wall() + READING_ERROR).as_millis();
             assert!(
                 (earliest_ms..=latest_ms).contains(&clock_ms.into()),

@@ -3,16 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::time::ClockId;
+use quorate_node::{Node, Time};
 use quorate_protocol::{LatencyStats, PeerLinkStats};
 use quorate_ring::NodeId;
 use quorate_storage::disk::Distribution;
 use quorate_transport::PacketCounts;
 
-use super::Driver;
+use crate::node::environment::Environment;
 use crate::node::event::ConnectionId;
+use crate::node::peers::table::PeerTable;
 
 /// The time between two lag probes. It is random, because a fixed interval would fall into step
 /// with periodic pauses, such as those of a CPU quota, and miss them.
@@ -26,32 +28,10 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// above 1, because lost acknowledgements cause no event.
 const LOST_PER_EVENT_MAX: u64 = 4;
 
-/// A timer whose delay is the event loop lag. It is late if the loop is busy or blocked, and also
-/// if the process is paused or waits for a CPU.
-pub(super) struct LagProbe {
-    due_at: Instant,
-}
-
-impl LagProbe {
-    pub(super) fn new(now: Instant) -> Self {
-        LagProbe {
-            due_at: now + rand::random_range(PROBE_INTERVAL),
-        }
-    }
-
-    pub(super) fn due_at(&self) -> Instant {
-        self.due_at
-    }
-
-    /// If the probe is due, returns how late it is and schedules the next one.
-    pub(super) fn poll(&mut self, now: Instant) -> Option<Duration> {
-        if now < self.due_at {
-            return None;
-        }
-        let lag = now - self.due_at;
-        *self = LagProbe::new(now);
-        Some(lag)
-    }
+/// When to probe the event loop lag next. The probe is a timer, which is late if the loop is busy
+/// or blocked, and also if the process is paused or waits for a CPU.
+pub(crate) fn next_lag_probe(now: Time) -> Time {
+    now.after(rand::random_range(PROBE_INTERVAL))
 }
 
 /// The count and the sum of a histogram's samples since startup.
@@ -105,6 +85,52 @@ pub(super) struct LatencyWindow {
 }
 
 impl LatencyWindow {
+    /// Takes a sample, and returns the summary of the window. Call this once a second.
+    pub(super) fn measure(
+        &mut self,
+        env: &Environment<'_>,
+        uptime: Duration,
+        node: &Node,
+        peers: &PeerTable,
+    ) -> Option<LatencyStats> {
+        let mut connections = Vec::new();
+        let mut totals = HashMap::new();
+        for peer in comparable_peers(env, node) {
+            for (id, link) in peers
+                .iter()
+                .filter(|(_, link)| link.direction.node() == Some(peer))
+            {
+                let total = link.sender.packet_counts();
+                totals.insert(id, total);
+                let earlier = self.packets.get(&id).copied();
+                let is_outbound = peers.dialled(peer) == Some(id);
+                connections.push(ConnectionSample {
+                    peer,
+                    // Skip the handshake, which may have begun before the peer listened.
+                    packets: total.since(earlier.unwrap_or(total)),
+                    round_trip: is_outbound.then(|| link.sender.rtt()),
+                    is_new_outbound: is_outbound && earlier.is_none(),
+                });
+            }
+        }
+        self.packets = totals;
+        let cpu_time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
+        self.push(Sample {
+            uptime,
+            syncs: HistogramTotals::read(&env.metrics.storage.synced_us),
+            lag: HistogramTotals::read(&env.metrics.work.event_loop_lag_seconds.0),
+            cpu_time: cpu_time.map_or(Duration::ZERO, Duration::from),
+            connections,
+        });
+        let mut stats = self.stats()?;
+        // A sync that hangs is in no histogram yet.
+        let disk_lag = node.disk_lag();
+        if stats.sync_us.is_none() && disk_lag >= WINDOW {
+            stats.sync_us = Some(disk_lag.as_micros() as u64);
+        }
+        Some(stats)
+    }
+
     /// Adds a sample. Old samples expire by age, because a paused process takes fewer of them.
     fn push(&mut self, sample: Sample) {
         while let Some(second) = self.samples.get(1)
@@ -165,59 +191,19 @@ fn summarize_link(peer: NodeId, samples: &[&ConnectionSample]) -> PeerLinkStats 
     link
 }
 
-impl Driver {
-    /// Takes a sample, and returns the summary of the window. Call this once a second.
-    pub(super) fn measure_latency(&mut self, uptime: Duration) -> Option<LatencyStats> {
-        let mut connections = Vec::new();
-        let mut totals = HashMap::new();
-        for peer in self.comparable_peers() {
-            for (id, link) in self.connections.iter_for_node(peer) {
-                let total = link.sender.packet_counts();
-                totals.insert(id, total);
-                let earlier = self.latency.packets.get(&id).copied();
-                let is_outbound = self.connections.dialled(peer) == Some(id);
-                connections.push(ConnectionSample {
-                    peer,
-                    // Skip the handshake, which may have begun before the peer listened.
-                    packets: total.since(earlier.unwrap_or(total)),
-                    round_trip: is_outbound.then(|| link.sender.rtt()),
-                    is_new_outbound: is_outbound && earlier.is_none(),
-                });
-            }
-        }
-        self.latency.packets = totals;
-        let cpu_time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
-        self.latency.push(Sample {
-            uptime,
-            syncs: HistogramTotals::read(&self.metrics.storage.synced_us),
-            lag: HistogramTotals::read(&self.metrics.work.event_loop_lag_seconds.0),
-            cpu_time: cpu_time.map_or(Duration::ZERO, Duration::from),
-            connections,
-        });
-        let mut stats = self.latency.stats()?;
-        // A sync that hangs is in no histogram yet.
-        let disk_lag = self.node.disk_lag();
-        if stats.sync_us.is_none() && disk_lag >= WINDOW {
-            stats.sync_us = Some(disk_lag.as_micros() as u64);
-        }
-        Some(stats)
-    }
-
-    /// Returns the peers whose links are measured: the monitored ones in this node's region, with
-    /// one per machine. Idle peers have no current measurements, and the links to other regions
-    /// say more about the distance than about this node.
-    fn comparable_peers(&self) -> Vec<NodeId> {
-        let layouts = self.node.layouts();
-        let own = layouts.node(self.config.id).unwrap_or(&self.config.own);
-        let mut machines = BTreeSet::new();
-        self.node
-            .monitored()
-            .iter()
-            .filter_map(|peer| layouts.node(*peer))
-            .filter(|peer| peer.region == own.region && machines.insert(peer.machine_name()))
-            .map(|peer| peer.id)
-            .collect()
-    }
+/// Returns the peers whose links are measured: the monitored ones in this node's region, with
+/// one per machine. Idle peers have no current measurements, and the links to other regions
+/// say more about the distance than about this node.
+fn comparable_peers(env: &Environment<'_>, node: &Node) -> Vec<NodeId> {
+    let layouts = node.layouts();
+    let own = layouts.node(env.checked.id).unwrap_or(&env.checked.own);
+    let mut machines = BTreeSet::new();
+    node.monitored()
+        .iter()
+        .filter_map(|peer| layouts.node(*peer))
+        .filter(|peer| peer.region == own.region && machines.insert(peer.machine_name()))
+        .map(|peer| peer.id)
+        .collect()
 }
 
 #[cfg(test)]
@@ -227,12 +213,17 @@ mod tests {
     #[test]
     fn the_probe_finds_pauses_of_any_period() {
         for period_ms in [100, 200, 250, 500, 1_000] {
-            let start = Instant::now();
-            let mut probe = LagProbe::new(start);
+            let mut due_at = next_lag_probe(Time::default());
             // The process runs during the first tenth of each period.
             let lags: Vec<Duration> = (0..100_000)
                 .filter(|ms| ms % period_ms < period_ms / 10)
-                .filter_map(|ms| probe.poll(start + Duration::from_millis(ms)))
+                .filter_map(|ms| {
+                    let now = Time(ms * 1_000);
+                    if now < due_at {
+                        return None;
+                    }
+                    Some(now.since(std::mem::replace(&mut due_at, next_lag_probe(now))))
+                })
                 .collect();
             let mean = lags.iter().sum::<Duration>() / lags.len() as u32;
             assert!(
