@@ -69,7 +69,6 @@ impl NodeThread {
                     Err(error)
                 })
             });
-            self.slot().set_stopped(ended.is_err());
             is_first &= quic.is_none();
             let is_stopped = reopening::discard_events(&mut queue);
             match ended {
@@ -79,6 +78,7 @@ impl NodeThread {
                     let node = &config.name;
                     let wait = backoff.delay();
                     tracing::error!(node, %error, ?wait, "node failed; retrying");
+                    self.slot().mark_failed();
                     self.machine.failures.send_modify(|failures| {
                         failures.insert(node.clone(), error.to_string());
                     });
@@ -129,9 +129,15 @@ impl NodeThread {
             });
             let context = self.machine.context_of(self.slot());
             let events = self.events.clone();
-            let start_frontends = |handle: Arc<NodeHandle>, shutdown| {
-                self.slot().set_running(Arc::clone(&handle));
-                self.start_frontends(checked, handle, redis, services, shutdown)
+            let start_frontends = |handle: Arc<NodeHandle>, tasks: &mut JoinSet<()>, shutdown| {
+                let registration = self.slot().register(Arc::clone(&handle));
+                tasks.spawn(keep_certificate_current(
+                    checked.config.name.clone(),
+                    checked.tls.clone(),
+                    Arc::clone(&self.check_https),
+                ));
+                let frontends = self.start_frontends(checked, handle, redis, services, shutdown);
+                (frontends, registration)
             };
             Box::pin(serve(
                 checked,
@@ -158,14 +164,8 @@ impl NodeThread {
         let slot = self.slot();
         let backend = Arc::new(RoutingBackend::new(handle, self.machine.slots.clone()));
         let config = &checked.config.frontends;
-        let tls = &checked.tls;
-        let frontends = Frontends::new(config, tls.clone(), backend, &slot.frontend_stats, redis);
-        let check_https = Arc::clone(&self.check_https);
-        tokio::spawn(keep_certificate_current(
-            slot.name.clone(),
-            tls.clone(),
-            check_https,
-        ));
+        let tls = checked.tls.clone();
+        let frontends = Frontends::new(config, tls, backend, &slot.frontend_stats, redis);
         let mut serving = JoinSet::new();
         for (service, listeners) in services {
             let own = Arc::clone(slot);

@@ -45,11 +45,17 @@ impl NodeSlot {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set_running(&self, handle: Arc<NodeHandle>) {
+    /// Shows the node as running until the result is dropped, which a panic also does.
+    pub(super) fn register(&self, handle: Arc<NodeHandle>) -> Registration<'_> {
         *self.state() = State::Running(handle);
+        Registration(self)
     }
 
-    pub(super) fn set_stopped(&self, has_failed: bool) {
+    pub(super) fn mark_failed(&self) {
+        self.set_stopped(true);
+    }
+
+    fn set_stopped(&self, has_failed: bool) {
         let was_member = self.is_member();
         if let Some(handle) = self.handle() {
             handle.readiness.set(Err("stopped".to_owned()));
@@ -98,6 +104,15 @@ impl NodeSlot {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// Marks a node as stopped when it is dropped.
+pub(super) struct Registration<'a>(&'a NodeSlot);
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.0.set_stopped(false);
     }
 }
 

@@ -38,15 +38,20 @@ const GATEWAY_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// whether the node stopped only to reopen its database.
 ///
 /// `start_frontends` spawns the task that serves clients through the handle. That task must end
-/// after the receiver's value becomes true, which is when the node begins to drain.
-pub(crate) async fn serve(
+/// after the receiver's value becomes true, which is when the node begins to drain. Its second
+/// result is dropped before the database closes, which may take long but is no hang.
+pub(crate) async fn serve<R>(
     checked: &ValidatedConfig,
     machine: MachineContext,
     core: Core,
     socket: QuicSocket,
     events: EventSender,
     queue: &mut UnboundedReceiver<Event>,
-    start_frontends: impl FnOnce(Arc<NodeHandle>, watch::Receiver<bool>) -> JoinHandle<()>,
+    start_frontends: impl FnOnce(
+        Arc<NodeHandle>,
+        &mut JoinSet<()>,
+        watch::Receiver<bool>,
+    ) -> (JoinHandle<()>, R),
 ) -> Result<bool, StartError> {
     let data_dir = &checked.config.data_dir;
     let metrics = Arc::new(Metrics::new(
@@ -77,7 +82,8 @@ pub(crate) async fn serve(
     let backups = backups::spawn(env, tasks);
     spawn_credential_tasks(env, tasks, refresher);
     let (close_frontends, frontend_shutdown) = watch::channel(false);
-    let mut gateway = start_frontends(Arc::clone(&env.handle), frontend_shutdown);
+    let (mut gateway, registration) =
+        start_frontends(Arc::clone(&env.handle), tasks, frontend_shutdown);
 
     let mut driver = Driver::new(
         env,
@@ -110,6 +116,7 @@ pub(crate) async fn serve(
     peers.leave().await;
     let (node, marker) = Box::pin(driver.finish(CLOSE_TIME_MAX)).await;
     let unsupported_level = node.unsupported_feature_level();
+    drop(registration);
     close_database(&checked.config.name, node, marker, reopens);
     if let Some(exporter) = exporter {
         exporter.finish(CLOSE_TIME_MAX);
