@@ -71,18 +71,14 @@ impl GrowArgs {
             })?;
             options.layouts = Some(layouts);
             for (machine, capacity) in &capacities {
-                if let Some(capacity) = capacity {
-                    let memory = capacity.memory_bytes;
-                    options.memory_bytes.insert(machine.clone(), memory);
-                } else {
-                    options.outdated_machines.insert(machine.clone());
-                }
+                let memory = capacity.memory_bytes;
+                options.memory_bytes.insert(machine.clone(), memory);
             }
         }
         super::certificates::warn_if_ca_is_external(&self.dir.join("ca"));
         let report = quorate_server::grow(&self.dir, &options).map_err(Failure::new)?;
         for machine in report.machines.iter().filter(|it| it.join.is_some()) {
-            if let Some(Some(capacity)) = capacities.get(&machine.name)
+            if let Some(capacity) = capacities.get(&machine.name)
                 && machine.node_count > capacity.cores as usize
             {
                 output::remark(&format!(
@@ -98,10 +94,10 @@ impl GrowArgs {
     }
 }
 
-/// Returns the layouts, and the resources of each machine that responds. Version 0.2 has none.
+/// Returns the layouts, and the resources of each machine that responds.
 fn query_cluster(
     dir: &Path,
-) -> Result<(NodeLayoutStatus, BTreeMap<String, Option<HostCapacity>>), Failure> {
+) -> Result<(NodeLayoutStatus, BTreeMap<String, HostCapacity>), Failure> {
     let cluster = ClusterArgs {
         config: Some(dir.join("client.toml")),
         endpoints: Vec::new(),
@@ -113,7 +109,7 @@ fn query_cluster(
         let status = client.status().await.map_err(Failure::new)?;
         let capacities = status.nodes.iter().filter_map(|report| {
             let node = known.live.node(NodeId(report.id))?;
-            Some((node.machine_name().to_owned(), report.capacity))
+            Some((node.machine_name().to_owned(), report.capacity?))
         });
         let capacities = capacities.collect();
         Ok((known, capacities))

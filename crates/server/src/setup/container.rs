@@ -228,7 +228,7 @@ fn nodes_per_machine(machines: &[Vec<&NodeSpec>]) -> Result<usize, InitError> {
 fn check_memory(nodes: usize, memory_bytes: u64) -> Result<(), InitError> {
     let available_mib = memory_bytes >> 20;
     let required_mib = NODE_MEMORY_MIB_MIN * nodes as u64;
-    // Version 0.2 runs a single node with any limit, so that must keep working.
+    // Like a single node outside a container, this one only warns about its memory.
     if nodes == 1 || available_mib >= required_mib {
         return Ok(());
     }

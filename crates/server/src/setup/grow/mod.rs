@@ -47,8 +47,6 @@ pub struct GrowOptions {
     pub port: Option<u16>,
     /// The memory of each machine, by machine name.
     pub memory_bytes: BTreeMap<String, u64>,
-    /// The machines that run version 0.2, which cannot read a grown configuration.
-    pub outdated_machines: BTreeSet<String>,
     /// The running cluster's layouts. Without them, the directory's membership record applies.
     pub layouts: Option<NodeLayoutStatus>,
 }
@@ -456,12 +454,6 @@ impl MachinePlan {
     /// Checks that each node fits into an equal share of its host's memory.
     fn check_memory(&self, all_nodes: &[NodeSpec], options: &GrowOptions) -> Result<(), InitError> {
         let machine = self.name();
-        if options.outdated_machines.contains(machine) {
-            return Err(InitError::Options(format!(
-                "machine {machine} runs version 0.2, which cannot read the new file; upgrade it \
-                 first"
-            )));
-        }
         let Some(memory) = options.memory_bytes.get(machine) else {
             return Err(InitError::Options(format!(
                 "memory of machine {machine} unknown: it is down; start it, or pass --memory"

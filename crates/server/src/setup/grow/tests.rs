@@ -222,11 +222,8 @@ fn rejected_growth_changes_nothing() {
     };
     let mut small = options(3);
     small.memory_bytes.insert("node-3".to_owned(), 1 << 30);
-    let mut outdated = options(2);
-    outdated.outdated_machines.insert("node-3".to_owned());
     let full_cache = "memory_bytes = \"2 GiB\"\nblock_cache_bytes = \"2 GiB\"";
     let cases = [
-        ("", outdated, "node-3 runs version 0.2"),
         (full_cache, options(2), "needs 2432 MiB"),
         ("", unknown_machine, "machine not found: db9"),
         ("", unknown_memory, "pass --memory"),
