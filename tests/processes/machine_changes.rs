@@ -71,6 +71,7 @@ impl MachineCluster {
         let made = self
             .cluster
             .ok(&["enroll", &dir, "--nodes", &nodes, "-o", "json"]);
+        quorate_tests::add_node_ports(Path::new(&dir));
         made.json()["machine"].as_str().expect("a path").to_owned()
     }
 

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::binary::{CommandOutput, quorate_command, run};
 use crate::http;
 use crate::open::{OPEN_SETTINGS, remove_first_token, without_open_settings};
-use crate::ports::{free_address, free_base_port};
+use crate::ports::{add_node_ports, free_address, free_base_port};
 use crate::process::{BOUND, Process, wait_until};
 
 /// A cluster whose nodes are processes. Dropping it ends them. It is [open](OPEN_SETTINGS),
@@ -138,6 +138,7 @@ impl Cluster {
             .args(["--nodes", &nodes.to_string()])
             .args(more);
         let _ = run(init.args(["--base-port", &base_port.to_string()])).expect(0);
+        add_node_ports(&cluster.path("cluster"));
         cluster
     }
 

@@ -31,7 +31,7 @@ pub use binary::{CommandOutput, built_quorate, quorate, quorate_command, run};
 pub use cluster::Cluster;
 pub use first_level::set_first_feature_level;
 pub use open::{OPEN_SETTINGS, remove_first_token, without_open_settings};
-pub use ports::{free_address, free_base_port};
+pub use ports::{add_node_ports, free_address, free_base_port};
 pub use process::{Process, wait_until};
 pub use redis::RedisClient;
 

@@ -7,8 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Mutex;
 
 /// Below the ports of `quorate dev`, and below the kernel's ephemeral ports.
@@ -70,6 +72,30 @@ pub fn free_base_port(count: u16) -> u16 {
 #[must_use]
 pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_base_port(1) + 1)
+}
+
+/// Gives each node in a cluster's directory an HTTP address of its own, at the port of its QUIC
+/// address. A test can then choose the node that gets a request.
+///
+/// # Panics
+/// If a file cannot be changed.
+pub fn add_node_ports(dir: &Path) {
+    for entry in fs::read_dir(dir).expect("a cluster directory") {
+        let path = entry.expect("a directory entry").path();
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        if !text.contains("\n[nodes.") || text.contains("\nhttp_listen") {
+            continue;
+        }
+        let mut edited = String::new();
+        for line in text.split_inclusive('\n') {
+            edited.push_str(line);
+            if line.starts_with("quic_listen") {
+                let (_, rest) = line.rsplit_once(':').expect("an address with a port");
+                edited.push_str(&format!("http_listen = \"127.0.0.1:{rest}"));
+            }
+        }
+        fs::write(&path, edited).expect("a writable configuration");
+    }
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl StandaloneGateway {
         *connections_max = FileDescriptorLimits::per_node(limit, 1)
             .http
             .min(*connections_max);
-        let listeners = config.addresses().map(|at| sockets::listen(*at, false));
+        let listeners = config.addresses.map(|at| sockets::listen(*at, false));
         let listeners = listeners.transpose()?;
         let addresses = listeners.map(Listener::local_addr);
         let (access_reader, access) = CredentialCache::new(None);

@@ -70,7 +70,7 @@ class Endpoint:
 
 class Node(Endpoint):
     def __init__(self, cluster, name, settings):
-        super().__init__(name, settings["http_listen"])
+        super().__init__(name, settings["quic_listen"])
         self.directory = cluster.directory / name
 
 
@@ -96,6 +96,8 @@ class Machine(Endpoint):
             "QUORATE_AUTO_CREATE_BUCKETS": "true",
         }
         self.configure(machine_redis_listen=f"127.0.0.1:{self.redis_port}")
+        for node in self.nodes:
+            self.configure(node, http_listen=f"127.0.0.1:{node.port}")
 
     def configure(self, node=None, **settings):
         """Adds settings for one node, or for all of them."""

@@ -77,23 +77,22 @@ fn nodes_per_machine(capacities: &[usize], regions: NonZeroUsize, partitions: u1
 fn describe_addresses(config: &Path) -> Result<String, Failure> {
     // The file is for another host, so the variables of this process do not apply to it.
     let nodes = NodeConfig::load_all(config, [], BTreeMap::new()).map_err(Failure::new)?;
-    let machine = &nodes[0].machine;
     let own = &nodes[0].frontends;
-    let http = machine.http.unwrap_or(own.listen);
-    let admin = machine.admin.or(machine.http).or(own.admin_listen);
-    let redis = machine.redis.or(own.redis_listen);
+    let addresses = nodes[0].machine.or(own.addresses);
     let scheme = match own.certificate {
         Some(_) => "HTTPS",
         None => "HTTP",
     };
-    let mut addresses = vec![format!("{scheme} {http}")];
-    if let Some(admin) = admin.filter(|admin| *admin != http) {
-        addresses.push(format!("admin {admin}"));
-    }
-    if let Some(redis) = redis {
-        addresses.push(format!("Redis {redis}"));
-    }
-    Ok(addresses.join(", "))
+    let listeners = [
+        (scheme, addresses.http),
+        ("admin", addresses.admin),
+        ("Redis", addresses.redis),
+    ];
+    let descriptions: Vec<String> = listeners
+        .into_iter()
+        .filter_map(|(name, address)| Some(format!("{name} {}", address?)))
+        .collect();
+    Ok(descriptions.join(", "))
 }
 
 #[cfg(test)]

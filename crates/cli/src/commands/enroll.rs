@@ -53,7 +53,8 @@ pub(crate) struct EnrollArgs {
     #[arg(long)]
     host: Option<String>,
 
-    /// Port for QUIC (UDP) and HTTP (TCP) [default: the next port after those of existing nodes]
+    /// Port for QUIC (UDP), and for HTTP (TCP) of a single node [default: the next port after those
+    /// of existing nodes]
     #[arg(long)]
     port: Option<u16>,
 }
@@ -77,6 +78,7 @@ impl EnrollArgs {
             let last = &enrolled.nodes[enrolled.nodes.len() - 1].name;
             let http = enrolled
                 .machine_http
+                .as_ref()
                 .map_or_else(String::new, |address| format!(", http://{address}"));
             let name = format!("{} ({first} to {last}{http})", enrolled.name);
             return match format {

@@ -39,8 +39,7 @@ pub(crate) struct GrowArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     memory: Option<usize>,
 
-    /// Lowest port for the new QUIC (UDP) and HTTP (TCP) addresses [default: the next free ports
-    /// after those of each machine]
+    /// Lowest UDP port for the new nodes [default: the next free ports after those of each machine]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
 }

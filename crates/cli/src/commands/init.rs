@@ -13,10 +13,10 @@ use crate::output::{self, Format};
 /// Generate certificates and configuration files for a new cluster
 ///
 /// Creates a cluster CA, node-I.toml and a certificate for each node, and client.toml for clients.
-/// With --nodes-per-machine, all nodes on a machine share one machine-I.toml. Node I, counted from
-/// 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. A machine with several nodes also
-/// serves HTTP at the base port itself; machines that share a host count down from it. The CA
-/// private key stays in DIR/ca, and is needed only to enroll nodes and to renew certificates.
+/// Node I, counted from 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. With
+/// --nodes-per-machine, all nodes on a machine share one machine-I.toml, and serve HTTP only at the
+/// base port itself; machines that share a host count down from it. The CA private key stays in
+/// DIR/ca, and is needed only to enroll nodes and to renew certificates.
 ///
 /// HTTP and Redis clients need a token. DIR/client/token.header has the first one, which is named
 /// `first` and has the roles `write` and `buckets`.
@@ -144,10 +144,7 @@ impl InitArgs {
 
 /// Shows how to use the first token, without printing it.
 fn token_hint(report: &InitReport) -> String {
-    let address = match report.machine_http.values().next() {
-        Some(machine) => machine.to_string(),
-        None => report.nodes[0].http.clone(),
-    };
+    let address = &report.nodes[0].http;
     let header = format!("@{}", report.token_file.display());
     let header = shell_word(&header);
     format!(
@@ -187,7 +184,7 @@ fn print_machines(report: &InitReport) -> Result<(), Failure> {
             first.config.display().to_string(),
             format!("{} to {}", first.name, last.name),
             format!("{}-{last_port}", first.quic),
-            format!("http://{}", report.machine_http[&*name]),
+            format!("http://{}", first.http),
         ]);
     }
     output::lines(&table.trim_fmt())

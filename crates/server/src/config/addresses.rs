@@ -1,11 +1,23 @@
 //! Client addresses, and the rules for those that all nodes of a machine share.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use super::frontends::default_admin_address;
 use super::sources::{MergedSettings, from_file};
 use super::{ConfigError, NodeConfig, SettingSource};
+
+/// The keys for the HTTP, admin and Redis addresses of a node or a gateway.
+pub(super) const NODE_KEYS: [&str; 3] = ["http_listen", "admin_listen", "redis_listen"];
+
+/// The corresponding keys of a machine.
+pub(super) const MACHINE_KEYS: [&str; 3] = [
+    "machine_http_listen",
+    "machine_admin_listen",
+    "machine_redis_listen",
+];
+
+/// The offset of the default admin port from the client port.
+const ADMIN_PORT_OFFSET: u16 = 1000;
 
 /// The settings that decide what a client of a machine address may do. Any node may get the
 /// client's connection, so all nodes must agree on them.
@@ -53,15 +65,28 @@ impl<T, E> ClientAddresses<Result<T, E>> {
 }
 
 impl ClientAddresses {
-    /// The addresses, each with the key that configures it for a machine.
-    pub fn iter(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> + use<> {
-        let addresses = [
-            ("machine_http_listen", self.http),
-            ("machine_admin_listen", self.admin),
-            ("machine_redis_listen", self.redis),
-        ];
-        addresses
-            .into_iter()
+    /// Resolves the settings. An `admin` of `None` stands for `auto`.
+    fn new(http: Option<SocketAddr>, admin: Option<SocketAddr>, redis: Option<SocketAddr>) -> Self {
+        let admin = admin.or(http.map(default_admin_address));
+        ClientAddresses {
+            http,
+            admin: admin.filter(|admin| Some(*admin) != http),
+            redis,
+        }
+    }
+
+    /// The configured addresses.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = SocketAddr> + use<> {
+        [self.http, self.admin, self.redis].into_iter().flatten()
+    }
+
+    /// The configured addresses, each with its key among [`NODE_KEYS`] or [`MACHINE_KEYS`].
+    pub(super) fn with_keys(
+        &self,
+        keys: [&'static str; 3],
+    ) -> impl Iterator<Item = (&'static str, SocketAddr)> + use<> {
+        keys.into_iter()
+            .zip([self.http, self.admin, self.redis])
             .filter_map(|(key, address)| Some((key, address?)))
     }
 
@@ -70,30 +95,58 @@ impl ClientAddresses {
     pub fn is_empty(&self) -> bool {
         self.iter().next().is_none()
     }
+
+    /// Returns these addresses, and those of `fallback` for the clients that they do not serve.
+    #[must_use]
+    pub fn or(self, fallback: ClientAddresses) -> ClientAddresses {
+        let admin = self
+            .admin
+            .or(self.http)
+            .or(fallback.admin)
+            .or(fallback.http);
+        ClientAddresses::new(
+            self.http.or(fallback.http),
+            admin,
+            self.redis.or(fallback.redis),
+        )
+    }
+}
+
+/// Returns the admin API address that `auto` stands for, given the address for HTTP clients.
+fn default_admin_address(listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_loopback() {
+        return listen;
+    }
+    let port = listen
+        .port()
+        .checked_add(ADMIN_PORT_OFFSET)
+        .unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
+    SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)
 }
 
 impl MergedSettings<'_> {
-    /// Parses the machine addresses, and applies the security rules of a node's addresses to them.
-    pub(super) fn machine_addresses(&self) -> Result<ClientAddresses, ConfigError> {
-        let http = self.machine_http_listen()?;
-        let admin = self
-            .machine_admin_listen()?
-            .or(http.map(default_admin_address));
-        let addresses = ClientAddresses {
-            http,
-            admin: admin.filter(|admin| Some(*admin) != http),
-            redis: self.machine_redis_listen()?,
-        };
-        let own = self.frontends()?;
-        let own_addresses = [
-            ("http_listen", Some(own.listen)),
-            ("admin_listen", own.admin_listen),
-            ("redis_listen", own.redis_listen),
-        ];
-        for (key, address) in addresses.iter() {
+    /// Parses the addresses of a node or a gateway. A machine's HTTP address can replace its own.
+    pub(super) fn own_addresses(&self) -> Result<ClientAddresses, ConfigError> {
+        let has_own = self.is_explicit("http_listen") || self.machine_http_listen()?.is_none();
+        let http = has_own.then(|| self.http_listen()).transpose()?;
+        let addresses = ClientAddresses::new(http, self.admin_listen()?, self.redis_listen()?);
+        for (key, address) in addresses.with_keys(NODE_KEYS) {
             self.require_protection(key, address)?;
-            for (own_key, own_address) in own_addresses {
-                if own_address.is_some_and(|own| is_same_socket(own, address)) {
+        }
+        Ok(addresses)
+    }
+
+    /// Parses the addresses that all nodes of the file share.
+    pub(super) fn machine_addresses(&self) -> Result<ClientAddresses, ConfigError> {
+        let addresses = ClientAddresses::new(
+            self.machine_http_listen()?,
+            self.machine_admin_listen()?,
+            self.machine_redis_listen()?,
+        );
+        for (key, address) in addresses.with_keys(MACHINE_KEYS) {
+            self.require_protection(key, address)?;
+            for (own_key, own) in self.own_addresses()?.with_keys(NODE_KEYS) {
+                if is_same_socket(own, address) {
                     let node = self.name()?;
                     return Err(self.setting(key)?.invalid_value(format!(
                         "port {} is also used by {own_key} of {node}; choose another port",
@@ -106,26 +159,23 @@ impl MergedSettings<'_> {
     }
 }
 
-/// Reads the ports of the machine addresses that a file sets. It does not validate the file, which
-/// may be meant for another host.
-pub(crate) fn read_machine_ports(file: &Path) -> Result<Vec<u16>, ConfigError> {
-    let ports = from_file(file)?
-        .into_iter()
-        .flatten()
-        .filter(|(key, _)| key.starts_with("machine_"))
-        .filter_map(|(_, setting)| setting.text.rsplit_once(':')?.1.parse().ok())
-        .collect();
-    Ok(ports)
-}
-
-/// Reads the machine's HTTP address from a file. `None` if the file is unreadable or sets none.
-pub(crate) fn read_machine_http(file: &Path) -> Option<SocketAddr> {
-    let (_, setting) = from_file(file)
-        .ok()?
-        .into_iter()
-        .flatten()
-        .find(|(key, _)| *key == "machine_http_listen")?;
-    setting.text.parse().ok()
+/// Reads the ports of the machine addresses that a file sets, or none if it is unreadable. It does
+/// not validate the file, which may be meant for another host.
+pub(crate) fn read_machine_ports(file: &Path) -> Vec<u16> {
+    let nodes = from_file(file).unwrap_or_default();
+    MACHINE_KEYS
+        .iter()
+        .filter_map(|key| {
+            nodes
+                .first()?
+                .get(key)?
+                .text
+                .rsplit_once(':')?
+                .1
+                .parse()
+                .ok()
+        })
+        .collect()
 }
 
 /// Whether the two addresses cannot be bound at the same time.
@@ -161,7 +211,10 @@ pub(super) fn check_access_settings(nodes: &[MergedSettings<'_>]) -> Result<(), 
 
 /// See [`NodeConfig::check_machine`].
 pub(super) fn check_identities(nodes: &[NodeConfig]) -> Result<(), ConfigError> {
-    let Some((key, address)) = nodes.first().and_then(|node| node.machine.iter().next()) else {
+    let Some((key, address)) = nodes
+        .first()
+        .and_then(|node| node.machine.with_keys(MACHINE_KEYS).next())
+    else {
         return Ok(());
     };
     let mut usable = nodes.iter().filter_map(|node| node.check().ok());

@@ -11,6 +11,7 @@ use quorate_protocol::{HostCapacity, format_seconds, read_text};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Credentials, Identity};
 
+use super::addresses::MACHINE_KEYS;
 use super::sizes::{ResourceSizes, SizingInputs};
 use super::{ConfigError, Durability, Network, NodeConfig};
 use crate::host::resources::{self, HostResources};
@@ -283,14 +284,16 @@ impl fmt::Display for ValidatedConfig {
         } else {
             "no authentication"
         };
-        let listen = config.frontends.listen;
-        writeln!(f, "  {scheme:<12} listens on {listen} (TCP); {clients}")?;
-        let admin = config.frontends.admin_listen.unwrap_or(listen);
-        writeln!(
-            f,
-            "  metrics      served with the admin API on {admin} (TCP)"
-        )?;
-        if let Some(redis) = config.frontends.redis_listen {
+        let addresses = config.frontends.addresses.or(config.machine);
+        if let Some(listen) = addresses.http {
+            writeln!(f, "  {scheme:<12} listens on {listen} (TCP); {clients}")?;
+            let admin = addresses.admin.unwrap_or(listen);
+            writeln!(
+                f,
+                "  metrics      served with the admin API on {admin} (TCP)"
+            )?;
+        }
+        if let Some(redis) = addresses.redis {
             let tls = if self.tls.is_some() && !redis.ip().is_loopback() {
                 "with TLS"
             } else {
@@ -301,7 +304,7 @@ impl fmt::Display for ValidatedConfig {
                 "  Redis        listens on {redis} (TCP), {tls}; {clients}"
             )?;
         }
-        for (key, address) in config.machine.iter() {
+        for (key, address) in config.machine.with_keys(MACHINE_KEYS) {
             writeln!(f, "  machine      shares {address} (TCP, {key})")?;
         }
         if let Some(backups) = &config.backups {

@@ -1,7 +1,6 @@
 //! Adds nodes to an existing configuration file, and keeps its settings and comments.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use toml_edit::{DocumentMut, Item, RawString, Table, value};
@@ -19,13 +18,6 @@ const FILE_KEYS: [(&str, &str); 6] = [
     ("certificate", "node.pem"),
     ("key", "node.key"),
 ];
-
-/// The addresses of a node that is added to a file.
-pub(crate) struct NodeAddresses {
-    pub(crate) quic_listen: SocketAddr,
-    pub(crate) http_listen: String,
-    pub(crate) advertise: Option<String>,
-}
 
 /// A configuration file in memory, with one `[nodes.NAME]` table per node.
 pub(crate) struct ConfigEditor {
@@ -114,8 +106,20 @@ impl ConfigEditor {
         node.expect("checked when the file was opened")
     }
 
-    /// Turns the node's address `key`, if it is set, into the machine's address of that kind.
-    pub(crate) fn share_address(&mut self, node: &str, key: &str) {
+    /// Turns the client addresses of `node` into those of its machine, unless that has its own.
+    pub(crate) fn share_addresses(&mut self, node: &NodeConfig) {
+        if node.machine.http.is_none() {
+            self.share_address(&node.name, "http_listen");
+            if node.machine.admin.is_none() {
+                self.share_address(&node.name, "admin_listen");
+            }
+        }
+        if node.machine.redis.is_none() {
+            self.share_address(&node.name, "redis_listen");
+        }
+    }
+
+    fn share_address(&mut self, node: &str, key: &str) {
         let Some((old, address)) = self.node(node).remove_entry(key) else {
             return;
         };
@@ -124,21 +128,18 @@ impl ConfigEditor {
         self.document.insert_formatted(&new, address);
     }
 
-    /// Sets the node's own HTTP address.
-    pub(crate) fn set_http_listen(&mut self, node: &str, address: &str) {
-        self.node(node)["http_listen"] = value(address);
-    }
-
-    /// Adds a node with the settings of the node `template`. Its files are in the directory `name`.
-    pub(crate) fn add_node(&mut self, name: &str, template: &str, addresses: &NodeAddresses) {
+    /// Adds a node with the settings of `template`, and with another QUIC port. Its files are in the
+    /// directory `name`.
+    pub(crate) fn add_node(&mut self, name: &str, template: &str, port: u16) {
         let source = self.node(template);
         let data_dir = source["data_dir"].as_str().unwrap_or_default();
         let mut table = Table::new();
         table["data_dir"] = value(adjacent_data_dir(data_dir, template, name));
-        table["quic_listen"] = value(addresses.quic_listen.to_string());
-        table["http_listen"] = value(&addresses.http_listen);
-        if let Some(advertise) = &addresses.advertise {
-            table["advertise"] = value(advertise);
+        for key in ["quic_listen", "advertise"] {
+            let address = source.get(key).and_then(Item::as_str);
+            if let Some((host, _)) = address.and_then(|address| address.rsplit_once(':')) {
+                table[key] = value(format!("{host}:{port}"));
+            }
         }
         for (key, file) in FILE_KEYS {
             table[key] = value(format!("{name}/{file}"));

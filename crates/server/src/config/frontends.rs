@@ -1,7 +1,7 @@
 //! The configuration of the frontends for HTTP and Redis clients.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use quorate_gateway::{AccessRules, Limits, RouteScope, ServerTls};
@@ -10,19 +10,11 @@ use super::sources::MergedSettings;
 use super::{ClientAddresses, ConfigError, sizes};
 use crate::host::resources::HostResources;
 
-/// The offset of the default admin port from the client port.
-const ADMIN_PORT_OFFSET: u16 = 1000;
-
 /// How a node or a gateway serves HTTP and Redis clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FrontendConfig {
-    /// The TCP address for clients.
-    pub listen: SocketAddr,
-    /// The TCP address for the admin API. `None` if `listen` serves it.
-    pub admin_listen: Option<SocketAddr>,
-    /// The TCP address for Redis clients, if enabled. The other settings of this struct also apply
-    /// to Redis clients.
-    pub redis_listen: Option<SocketAddr>,
+    /// Its own addresses. A node whose machine has an HTTP address may have none.
+    pub addresses: ClientAddresses,
     /// Whether the same ports are also served at `::1`, because many clients use this address for
     /// `localhost`. Only `quorate dev` sets it.
     pub(crate) adds_ipv6_loopback: bool,
@@ -57,15 +49,6 @@ impl FrontendConfig {
         let memory = sizes::saturating_usize(HostResources::read().memory_bytes);
         config.set_default_memory(sizes::default_http_memory(memory / 8));
         Ok(config)
-    }
-
-    /// The addresses for clients.
-    pub(crate) fn addresses(&self) -> ClientAddresses {
-        ClientAddresses {
-            http: Some(self.listen),
-            admin: self.admin_listen,
-            redis: self.redis_listen,
-        }
     }
 
     /// Sets the memory limits for request bodies and for responses to `bytes` each, unless they are
@@ -107,19 +90,8 @@ impl MergedSettings<'_> {
             routes: RouteScope::All,
             rejects_scripts: !self.redis_scripts()?,
         };
-        let listen = self.http_listen()?;
-        let admin = self
-            .admin_listen()?
-            .unwrap_or_else(|| default_admin_address(listen));
-        let admin_listen = (admin != listen).then_some(admin);
-        let redis_listen = self.redis_listen()?;
-        self.require_protection("http_listen", listen)?;
-        self.require_protection("admin_listen", admin)?;
-        self.require_protection("redis_listen", redis_listen.unwrap_or(listen))?;
         Ok(FrontendConfig {
-            listen,
-            admin_listen,
-            redis_listen,
+            addresses: self.own_addresses()?,
             adds_ipv6_loopback: false,
             access,
             certificate,
@@ -157,16 +129,4 @@ impl MergedSettings<'_> {
              private network",
         ))
     }
-}
-
-/// Returns the admin API address that `auto` stands for, given the address for HTTP clients.
-pub(super) fn default_admin_address(listen: SocketAddr) -> SocketAddr {
-    if listen.ip().is_loopback() {
-        return listen;
-    }
-    let port = listen
-        .port()
-        .checked_add(ADMIN_PORT_OFFSET)
-        .unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }

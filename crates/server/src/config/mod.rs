@@ -37,11 +37,11 @@ use std::path::Path;
 use quorate_ring::{Layout, NodeSpec};
 
 pub use addresses::ClientAddresses;
-pub(crate) use addresses::{read_machine_http, read_machine_ports};
+pub(crate) use addresses::read_machine_ports;
 pub use backups::BackupConfig;
 pub(crate) use changed_defaults::missing_explicit_settings;
 pub use check::ValidatedConfig;
-pub(crate) use editor::{ConfigEditor, NodeAddresses};
+pub(crate) use editor::ConfigEditor;
 pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;

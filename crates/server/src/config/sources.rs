@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_protocol::{parse_duration_with_units, read_text};
 
-use super::addresses::check_access_settings;
+use super::addresses::{MACHINE_KEYS, NODE_KEYS, check_access_settings};
 use super::key::{Key, Scope, ValueKind};
 use super::{ConfigError, KEYS, NodeConfig, SettingSource};
 
@@ -112,11 +112,7 @@ pub(super) fn load_text(
 /// An override applies to all nodes of the process, which cannot each bind the same address. This
 /// way, one container environment serves any number of nodes.
 fn assign_addresses_to_machine(overrides: &mut Settings) {
-    for (node_key, machine_key) in [
-        ("http_listen", "machine_http_listen"),
-        ("admin_listen", "machine_admin_listen"),
-        ("redis_listen", "machine_redis_listen"),
-    ] {
+    for (node_key, machine_key) in NODE_KEYS.into_iter().zip(MACHINE_KEYS) {
         if overrides.contains_key(machine_key) {
             continue;
         }
@@ -149,8 +145,12 @@ fn check_unique_settings(nodes: &[Settings]) -> Result<(), ConfigError> {
         let given = nodes.iter().filter_map(|settings| settings.get(key.name));
         for setting in given.filter(|setting| setting.text != "none") {
             if !seen.insert(&setting.text) {
-                return Err(setting
-                    .invalid_value("must be unique per node; set it in each [nodes.NAME] table"));
+                let hint = if NODE_KEYS.contains(&key.name) {
+                    format!("set only machine_{} instead", key.name)
+                } else {
+                    "set it in each [nodes.NAME] table".to_owned()
+                };
+                return Err(setting.invalid_value(format!("must be unique per node; {hint}")));
             }
         }
     }
@@ -297,7 +297,7 @@ fn from_text(path: &Path, text: &str) -> Result<Vec<Settings>, ConfigError> {
 
 /// Rejects a client address above the tables that every node overrides.
 fn reject_unused_addresses(common: &Settings, nodes: &[Settings]) -> Result<(), ConfigError> {
-    for key in ["http_listen", "admin_listen", "redis_listen"] {
+    for key in NODE_KEYS {
         if let Some(setting) = common.get(key)
             && nodes.iter().all(|node| node[key].text != setting.text)
         {

@@ -111,7 +111,8 @@ settings! {
     quic_listen: SocketAddr = address, Unique,
         "UDP listen address for peers and native clients, such as \"0.0.0.0:7401\"";
     http_listen -> SocketAddr = address, Unique,
-        "TCP listen address for HTTP, such as \"127.0.0.1:7401\"";
+        "TCP listen address for HTTP, such as \"127.0.0.1:7401\"; optional if \
+         machine_http_listen is set";
     admin_listen -> Option<SocketAddr> = or_auto(address), Unique, default "auto",
         "TCP listen address for metrics and the admin API; auto: http_listen if loopback, \
          otherwise 127.0.0.1 with a port offset of 1000";

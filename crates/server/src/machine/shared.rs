@@ -58,8 +58,10 @@ impl Shared {
         for (config, slot) in configs.iter().zip(&slots) {
             let nodes = std::slice::from_ref(slot);
             let has_alias = config.frontends.adds_ipv6_loopback;
-            let addresses = config.frontends.addresses();
-            let addresses = addresses.map(|at| acceptor.add(*at, has_alias, nodes));
+            let addresses = config
+                .frontends
+                .addresses
+                .map(|at| acceptor.add(*at, has_alias, nodes));
             node_services.push(service(addresses, nodes, false));
         }
         let addresses = configs[0]

@@ -51,6 +51,7 @@ impl Cluster {
         let files = dir.path().join("cluster");
         init_with_nodes(&files, nodes.collect()).unwrap();
         quorate_tests::remove_first_token(&files);
+        quorate_tests::add_node_ports(&files);
         let start = |machine| {
             let flags = [
                 ("machine_http_listen", "127.0.0.1:0"),

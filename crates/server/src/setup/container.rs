@@ -9,8 +9,9 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{Certificate, CertificateAuthority, Identity};
 use quorate_trust::{CertificatePaths, replace_file};
 
+use super::addresses::{addresses, port_of};
 use super::files::{ClusterFiles, InitError, io_error, write_client};
-use super::init::{addresses, check_name};
+use super::init::check_name;
 use crate::host::resources::HostResources;
 
 /// The documented minimum memory of a node.
@@ -97,8 +98,6 @@ impl Container {
     /// Writes `NAME.toml`, and one directory per node. `generations` has the certificate generation
     /// of each node, in order.
     ///
-    /// The file has no machine address, because the container's environment sets it.
-    ///
     /// # Errors
     ///
     /// [`InitError`]. Some files may then exist in `dir`.
@@ -107,7 +106,7 @@ impl Container {
             self.files.write_node_dir(dir, node, *generation)?;
         }
         let nodes: Vec<&NodeSpec> = self.nodes.iter().collect();
-        self.files.write_config(dir, &self.name, &nodes, None)
+        self.files.write_config(dir, &self.name, &nodes)
     }
 
     /// Writes or replaces `client.toml` and the directory `client`, for a client with all roles.
@@ -122,7 +121,7 @@ impl Container {
         let _ = fs::remove_file(dir.join("client.toml"));
         let ca = self.authority();
         let layout = &self.files.layout;
-        write_client(dir, dir, ca, OPERATOR, generation, ca.lifetime(), layout)
+        write_client(dir, ca, OPERATOR, generation, ca.lifetime(), layout)
     }
 
     /// Updates the nodes' trusted CAs, and renews each certificate that is due or was signed by
@@ -269,12 +268,15 @@ fn plan_joining_nodes(
     let last_id = number.checked_mul(count as u64).ok_or_else(invalid_name)?;
     let first_id = last_id - count as u64 + 1;
     let machine = (count > 1).then(|| format!("machine-{number}"));
+    // A machine with several nodes serves HTTP at the base port.
+    let http_id = if count == 1 { first_id } else { 0 };
+    let (_, http) = addresses(host, port_for(layout, NodeId(http_id))?)?;
     let mut nodes = Vec::new();
     for id in (first_id..=last_id).map(NodeId) {
         if layout.node(id).is_some() {
             return Err(invalid_name());
         }
-        let (quic, http) = addresses(host, port_for(layout, id)?)?;
+        let (quic, _) = addresses(host, port_for(layout, id)?)?;
         nodes.push(NodeSpec {
             id,
             name: match machine {
@@ -285,7 +287,7 @@ fn plan_joining_nodes(
             zone: zone.or(machine.as_deref()).unwrap_or(name).to_owned(),
             weight: 1,
             quic,
-            http,
+            http: http.clone(),
             machine: machine.clone(),
         });
     }
@@ -295,8 +297,8 @@ fn plan_joining_nodes(
 /// Derives a node's port as `init` does: the base port plus the node's id.
 fn port_for(layout: &Layout, id: NodeId) -> Result<u16, InitError> {
     let first = &layout.nodes()[0];
-    let port = first.quic.rsplit_once(':').and_then(|(_, port)| {
-        let port = port.parse::<u64>().ok()?.checked_add(id.0)?;
+    let port = port_of(&first.quic).and_then(|port| {
+        let port = u64::from(port).checked_add(id.0)?;
         u16::try_from(port.checked_sub(first.id.0)?).ok()
     });
     port.ok_or_else(|| InitError::Options(format!("port for node {} exceeds 65535", id.0)))

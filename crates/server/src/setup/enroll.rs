@@ -1,25 +1,24 @@
 //! Creates the files of new nodes, machines and clients, with the key of the cluster's CA.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_report::{group_in_order, is_loopback};
+use quorate_report::is_loopback;
 use quorate_ring::{Layout, MAX_NODES, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Identity};
 use serde::Serialize;
 
+use super::addresses::{addresses, assign_machine_address, port_of};
 use super::files::{
     ClusterFiles, InitError, NODE_REGISTRY_DIR, NodeFiles, create_staging_dir, io_error, move_into,
     read_json, register_node, write_client, write_identity, write_json,
 };
 use super::first_token;
-use super::init::{addresses, check_name};
-use super::machine_port::UsedPorts;
+use super::init::check_name;
 use super::members::Membership;
-use crate::config::{missing_explicit_settings, read_machine_ports, read_shared_settings};
+use crate::config::{missing_explicit_settings, read_shared_settings};
 
 /// The node to enroll.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -37,8 +36,8 @@ pub struct EnrollOptions {
     /// The host at which other nodes reach this node. `None` means this machine, and is allowed
     /// only if all other nodes run on it.
     pub host: Option<String>,
-    /// The node's port: UDP for QUIC and TCP for HTTP. `None` takes the next port after those of
-    /// the known nodes.
+    /// The node's port for QUIC, and for HTTP if it has a process of its own. `None` takes the next
+    /// port after those of the known nodes.
     pub port: Option<u16>,
 }
 
@@ -59,7 +58,7 @@ pub fn enroll(dir: &Path, options: &EnrollOptions) -> Result<NodeFiles, InitErro
     let node = plan_node(&dir, options, &nodes)?;
     register_node(&ca, &node)?;
     let staging = create_staging_dir(&dir)?;
-    files.write_nodes(staging.path(), &node.name, &[&node], None, 0)?;
+    files.write_nodes(staging.path(), &node.name, &[&node])?;
     move_into(staging.path(), &dir)?;
     Ok(NodeFiles::new(&dir, &node.name, &node))
 }
@@ -77,7 +76,7 @@ pub struct NodeConfigBundle {
     pub nodes: Vec<NodeFiles>,
     /// The HTTP address that the nodes share. `None` if there is only one node.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub machine_http: Option<SocketAddr>,
+    pub machine_http: Option<String>,
 }
 
 /// Like [`enroll()`], for a new machine whose `count` nodes run in one process. The nodes get the
@@ -118,12 +117,15 @@ pub fn enroll_machine(
         };
         nodes.push(plan_node(&dir, &options, &nodes)?);
     }
-    let new: Vec<&NodeSpec> = nodes[known..].iter().collect();
-    let machine_http = used_ports(&dir, &nodes, &membership)?.reserve(&new, base_port(&nodes))?;
+    let base_port = base_port(&nodes);
+    let mut new = nodes.split_off(known);
+    nodes.retain(|node| !membership.is_removed(node.id));
+    assign_machine_address(&mut new, &nodes, &dir, base_port)?;
+    let new: Vec<&NodeSpec> = new.iter().collect();
     files.layout = membership.layout_for_new_node(files.layout);
     new.iter().try_for_each(|node| register_node(&ca, node))?;
     let staging = create_staging_dir(&dir)?;
-    files.write_nodes(staging.path(), &name, &new, machine_http, 0)?;
+    files.write_nodes(staging.path(), &name, &new)?;
     let description = format!("{name}.json");
     write_json(&staging.path().join(&description), &new)?;
     move_into(staging.path(), &dir)?;
@@ -135,40 +137,14 @@ pub fn enroll_machine(
             .map(|node| NodeFiles::new(&dir, &name, node))
             .collect(),
         name,
-        machine_http,
+        machine_http: (new.len() > 1).then(|| new[0].http.clone()),
     })
-}
-
-/// The ports of all nodes that have not been removed, and of their machines.
-fn used_ports(
-    dir: &Path,
-    nodes: &[NodeSpec],
-    membership: &Membership,
-) -> Result<UsedPorts, InitError> {
-    let nodes = nodes.iter().filter(|node| !membership.is_removed(node.id));
-    let mut used = UsedPorts::of_nodes(nodes.clone());
-    for machine in group_in_order(nodes, |node| node.machine_name()) {
-        let file = dir.join(format!("{}.toml", machine[0].machine_name()));
-        if !file.exists() {
-            continue;
-        }
-        let ports =
-            read_machine_ports(&file).map_err(|error| InitError::Options(error.to_string()))?;
-        for port in ports {
-            used.insert(machine[0], port);
-        }
-    }
-    Ok(used)
 }
 
 /// The base port that `init` was given, which is just below the first node's port.
 fn base_port(nodes: &[NodeSpec]) -> u16 {
-    let first = nodes.first().and_then(quic_port);
+    let first = nodes.first().and_then(|node| port_of(&node.quic));
     first.map_or(7400, |port| port.saturating_sub(1))
-}
-
-fn quic_port(node: &NodeSpec) -> Option<u16> {
-    node.quic.rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns a name that no node, machine or file uses: `wanted` if given, or else the first free
@@ -215,7 +191,11 @@ fn plan_node(
 ) -> Result<NodeSpec, InitError> {
     let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
     let name = unused_name(dir, nodes, options.name.as_deref(), "node", id)?;
-    let highest_port = nodes.iter().filter_map(quic_port).max().unwrap_or(7400);
+    let highest_port = nodes
+        .iter()
+        .filter_map(|node| port_of(&node.quic))
+        .max()
+        .unwrap_or(7400);
     let port = options
         .port
         .or(highest_port.checked_add(1))
@@ -330,16 +310,7 @@ pub fn issue_client(
 ) -> Result<(), InitError> {
     let authority = CertificateAuthority::load(ca)?;
     fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-    let cluster_dir = ca.parent().unwrap_or(ca);
-    write_client(
-        dir,
-        cluster_dir,
-        &authority,
-        name,
-        generation,
-        valid,
-        layout,
-    )
+    write_client(dir, &authority, name, generation, valid, layout)
 }
 
 /// All nodes whose files were created in this cluster directory, in the order of their ids. Empty

@@ -38,7 +38,6 @@ use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
 use super::first_token::{self, TOKEN_FILE};
-use crate::config::read_machine_http;
 
 /// The default certificate lifetime, which equals the CA's. Nothing renews certificates unless a
 /// node has the CA's key, and a long lifetime is better than a cluster whose nodes suddenly reject
@@ -120,7 +119,7 @@ pub struct NodeFiles {
     pub data_dir: PathBuf,
     /// The node's QUIC address, `host:port`.
     pub quic: String,
-    /// The node's HTTP address, `host:port`.
+    /// The HTTP address of the node or of its machine, `host:port`.
     pub http: String,
 }
 
@@ -188,19 +187,17 @@ impl ClusterFiles {
     }
 
     /// Writes the configuration `config.toml`, and a directory for each of its nodes. One process
-    /// runs all of these nodes, and serves HTTP for all of them at `machine_http`.
+    /// runs all of these nodes.
     pub(crate) fn write_nodes(
         &self,
         dir: &Path,
         config: &str,
         nodes: &[&NodeSpec],
-        machine_http: Option<SocketAddr>,
-        generation: u64,
     ) -> Result<(), InitError> {
         for node in nodes {
-            self.write_node_dir(dir, node, generation)?;
+            self.write_node_dir(dir, node, 0)?;
         }
-        self.write_config(dir, config, nodes, machine_http)
+        self.write_config(dir, config, nodes)
     }
 
     /// Writes the configuration `config.toml`.
@@ -209,9 +206,8 @@ impl ClusterFiles {
         dir: &Path,
         config: &str,
         nodes: &[&NodeSpec],
-        machine_http: Option<SocketAddr>,
     ) -> Result<(), InitError> {
-        let text = render_node_toml(nodes, machine_http, &self.settings);
+        let text = render_node_toml(nodes, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
     }
 }
@@ -257,33 +253,27 @@ pub(crate) fn write_identity(
 }
 
 /// The configuration of one node, or of all nodes of a machine.
-fn render_node_toml(
-    nodes: &[&NodeSpec],
-    machine_http: Option<SocketAddr>,
-    settings: &str,
-) -> String {
+fn render_node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
-    let scope = match names.len() {
-        1 => "",
-        _ => "# These nodes run in one process. Top-level keys apply to all of them.\n",
+    let (scope, http_key) = match names.len() {
+        1 => ("", "http_listen"),
+        _ => (
+            "# These nodes run in one process. Top-level keys apply to all of them.\n",
+            "machine_http_listen",
+        ),
     };
     let mut text = format!(
         r#"# Quorate configuration for {}. Paths are relative to this file.
 # Every key can also be set by an environment variable, such as QUORATE_DURABILITY.
 # `quorate server --config FILE --check-config` validates and summarizes this file.
 {scope}
-{settings}"#,
-        names.join(", ")
-    );
-    if let Some(address) = machine_http {
-        text.push_str(&format!(
-            r#"
-# The machine's address for HTTP clients and monitoring, which all its nodes serve.
+{settings}
 # Loopback only. Remote access requires http_certificate and http_key.
-machine_http_listen = "{address}"
-"#
-        ));
-    }
+{http_key} = "{}"
+"#,
+        names.join(", "),
+        nodes[0].http
+    );
     for node in nodes {
         let name = &node.name;
         let heading = match names.len() {
@@ -295,8 +285,6 @@ machine_http_listen = "{address}"
 {heading}
 data_dir = "{name}/data"
 quic_listen = "{}"
-# Loopback only. Remote access requires http_certificate and http_key.
-http_listen = "{}"
 layout = "{name}/layout.json"
 # Node description, used until the node joins a layout.
 node = "{name}/node.json"
@@ -305,8 +293,7 @@ ca = "{name}/ca.pem"
 certificate = "{name}/node.pem"
 key = "{name}/node.key"
 "#,
-            quic_listen_address(&node.quic),
-            node.http
+            quic_listen_address(&node.quic)
         ));
     }
     text
@@ -321,21 +308,14 @@ fn quic_listen_address(address: &str) -> String {
     }
 }
 
-/// Returns the URL at which local HTTP clients reach a node: its machine's address if the machine's
-/// file in `cluster_dir` has one on loopback, or else its own.
-pub(super) fn client_url(cluster_dir: &Path, node: &NodeSpec) -> String {
-    let file = cluster_dir.join(format!("{}.toml", node.machine_name()));
-    match read_machine_http(&file) {
-        Some(address) if address.ip().is_loopback() => format!("http://{address}"),
-        _ => format!("http://{}", node.http),
-    }
+pub(super) fn node_url(node: &NodeSpec) -> String {
+    format!("http://{}", node.http)
 }
 
 /// Writes the configuration of a client with a new certificate: `client.toml` and the directory
-/// `client`. The machines' files are in `cluster_dir`.
+/// `client`.
 pub(crate) fn write_client(
     dir: &Path,
-    cluster_dir: &Path,
     authority: &CertificateAuthority,
     name: &str,
     generation: u64,
@@ -351,10 +331,7 @@ pub(crate) fn write_client(
     // addresses in the layout.
     let nodes = layout.nodes();
     let urls: Vec<String> = if nodes.iter().all(|node| is_loopback(&node.quic)) {
-        nodes
-            .iter()
-            .map(|node| client_url(cluster_dir, node))
-            .collect()
+        nodes.iter().map(node_url).collect()
     } else {
         Vec::new()
     };

@@ -2,24 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_access::{FirstToken, OPERATOR};
 use quorate_node::max_feature_level;
-use quorate_report::group_in_order;
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
-use quorate_transport::{CertificateAuthority, check_reachable};
+use quorate_transport::CertificateAuthority;
 use rand::Rng;
 use serde::Serialize;
 
+use super::addresses::{addresses, assign_machine_address};
 use super::files::{
     ClusterFiles, InitError, NodeFiles, VALIDITY, create_staging_dir, first_settings, io_error,
     move_into, register_node, write, write_client, write_json,
 };
 use super::first_token::{self, TOKEN_FILE};
-use super::machine_port::UsedPorts;
 use crate::feature_levels::feature_levels;
 use crate::host::start_marker::StartMarker;
 
@@ -37,8 +35,8 @@ pub struct InitOptions {
     /// The host at which all nodes are reached, or one host for each machine, in order. Hosts are
     /// given without a port.
     pub hosts: Vec<String>,
-    /// Node I (counted from 1) uses this port + I: UDP for QUIC and TCP for HTTP. A machine with
-    /// several nodes uses this port itself, or the next lower ones if machines share a host.
+    /// Node I (counted from 1) uses this port + I for QUIC, and for HTTP if it has a machine of its
+    /// own. Other machines use this port for HTTP, or the next lower ones if they share a host.
     pub base_port: u16,
     /// The cluster's certificate lifetime. No certificate outlives the CA.
     pub valid: Duration,
@@ -80,7 +78,7 @@ pub struct InitReport {
     pub nodes: Vec<NodeFiles>,
     /// The HTTP address of each machine that runs several nodes, by machine name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub machine_http: BTreeMap<String, SocketAddr>,
+    pub machine_http: BTreeMap<String, String>,
 }
 
 /// Creates a cluster's files in a directory. The directory may exist, but must not contain a
@@ -90,10 +88,10 @@ pub struct InitReport {
 ///
 /// [`InitError`]. A failure leaves no files.
 pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> {
-    create(dir, plan_nodes(options)?, options)
+    create(dir, plan_nodes(dir, options)?, options)
 }
 
-/// Like [`init()`], for given nodes. Their HTTP addresses must be addresses of their machines.
+/// Like [`init()`], for given nodes. Each machine listens at the HTTP address of its first node.
 ///
 /// # Errors
 ///
@@ -142,7 +140,6 @@ fn create(
         configs.entry(node.machine_name()).or_default().push(node);
     }
     check_no_cluster(&dir, &configs)?;
-    let machine_http = plan_machine_addresses(files.layout.nodes(), options.base_port)?;
 
     let parent = dir.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(parent).map_err(io_error("make", parent))?;
@@ -152,8 +149,7 @@ fn create(
     files.authority.save(&ca)?;
     write(&ca.join("secret"), &files.secret, 0o600)?;
     for (config, nodes) in &configs {
-        let http = machine_http.get(*config).copied();
-        files.write_nodes(staged, config, nodes, http, 0)?;
+        files.write_nodes(staged, config, nodes)?;
         for node in nodes {
             register_node(&ca, node)?;
             // Skip the start marker for a configuration in /etc. Its data directory is in /var/lib,
@@ -165,15 +161,7 @@ fn create(
             }
         }
     }
-    write_client(
-        staged,
-        staged,
-        &files.authority,
-        OPERATOR,
-        0,
-        valid,
-        &files.layout,
-    )?;
+    write_client(staged, &files.authority, OPERATOR, 0, valid, &files.layout)?;
     first_token::save(staged, &first_token, &token)?;
     write_json(&staged.join("layout.json"), &files.layout)?;
     fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
@@ -188,25 +176,15 @@ fn create(
         nodes: nodes
             .map(|node| NodeFiles::new(&dir, node.machine_name(), node))
             .collect(),
-        machine_http,
+        machine_http: configs
+            .iter()
+            .filter(|(_, nodes)| nodes.len() > 1)
+            .map(|(name, nodes)| ((*name).to_owned(), nodes[0].http.clone()))
+            .collect(),
     })
 }
 
-fn plan_machine_addresses(
-    nodes: &[NodeSpec],
-    base_port: u16,
-) -> Result<BTreeMap<String, SocketAddr>, InitError> {
-    let mut used = UsedPorts::of_nodes(nodes);
-    let mut addresses = BTreeMap::new();
-    for machine in group_in_order(nodes, |node| node.machine_name()) {
-        if let Some(address) = used.reserve(&machine, base_port)? {
-            addresses.insert(machine[0].machine_name().to_owned(), address);
-        }
-    }
-    Ok(addresses)
-}
-
-fn plan_nodes(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
+fn plan_nodes(dir: &Path, options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
     if options.nodes == 0 {
         return Err(InitError::Options("node count must be at least 1".into()));
     }
@@ -255,27 +233,12 @@ fn plan_nodes(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
             machine,
         });
     }
-    Ok(nodes)
-}
-
-/// The QUIC and HTTP addresses of a node that others reach at this host. The HTTP address is always
-/// a loopback address, because HTTP is not encrypted.
-pub(crate) fn addresses(host: &str, port: u16) -> Result<(String, String), InitError> {
-    let ip: Option<IpAddr> = host.parse().ok();
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    if ip.is_none() && (host.is_empty() || !host.chars().all(is_allowed)) {
-        return Err(InitError::Options(format!(
-            "invalid host {host:?}: expected a host name or IP address without a port"
-        )));
+    let size = usize::from(per_machine);
+    for first in (0..nodes.len()).step_by(size) {
+        let (earlier, rest) = nodes.split_at_mut(first);
+        assign_machine_address(&mut rest[..size], earlier, dir, options.base_port)?;
     }
-    let quic = match ip {
-        Some(ip) => SocketAddr::new(ip, port).to_string(),
-        None => format!("{host}:{port}"),
-    };
-    check_reachable(&quic).map_err(|error| InitError::Options(error.to_string()))?;
-    let local = ip.filter(IpAddr::is_loopback);
-    let http = SocketAddr::new(local.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
-    Ok((quic, http.to_string()))
+    Ok(nodes)
 }
 
 /// Returns the region for the node at `index`. Regions are assigned round-robin.

@@ -3,7 +3,6 @@
 //! The running nodes decide who is a member. `members.json` caches their latest response, so that
 //! tools know which nodes they may start while the whole cluster is stopped.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::ops::Range;
@@ -16,7 +15,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::files::{InitError, client_url, io_error, read_json};
+use super::files::{InitError, io_error, node_url, read_json};
 
 pub(super) const FILE: &str = "members.json";
 
@@ -88,11 +87,9 @@ impl Membership {
         }
         let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;
         let old = read_text(&client).map_err(io_error("read", &client))?;
-        let new = membership
-            .update_client(dir, &old, &before)
-            .map_err(|error| {
-                InitError::Options(format!("{} is invalid: {error}", client.display()))
-            })?;
+        let new = membership.update_client(&old, &before).map_err(|error| {
+            InitError::Options(format!("{} is invalid: {error}", client.display()))
+        })?;
         if new != old {
             replace_file_like(&client, &new, &client)?;
         }
@@ -193,12 +190,7 @@ impl Membership {
 
     /// Updates `endpoints` and `urls` in the text of a `client.toml`. Keeps all other text, and the
     /// addresses that belong to no node, such as that of a load balancer.
-    fn update_client(
-        &self,
-        dir: &Path,
-        text: &str,
-        before: &Membership,
-    ) -> Result<String, toml::de::Error> {
+    fn update_client(&self, text: &str, before: &Membership) -> Result<String, toml::de::Error> {
         #[derive(Deserialize)]
         struct EndpointLists {
             endpoints: Spanned<Vec<String>>,
@@ -217,7 +209,7 @@ impl Membership {
         }
         if let Some(urls) = urls {
             let moved = self.follow_moves(before, urls.get_ref(), &node_url);
-            let new = self.updated_urls(dir, &moved);
+            let new = self.updated_urls(&moved);
             if new != *urls.get_ref() {
                 edits.push((urls.span(), format!("{new:?}")));
             }
@@ -264,27 +256,9 @@ impl Membership {
     }
 
     /// Returns the updated URL list. Only nodes of one region that run on this machine are added.
-    /// A machine's address replaces those of its nodes.
-    fn updated_urls(&self, dir: &Path, entries: &[String]) -> Vec<String> {
-        let urls: BTreeMap<NodeId, String> = self
-            .members
-            .iter()
-            .chain(&self.removed)
-            .map(|node| (node.id, client_url(dir, node)))
-            .collect();
-        let url = |node: &NodeSpec| urls[&node.id].clone();
-        let mut old = Vec::new();
-        for entry in entries {
-            let entry = match self.find(entry, &node_url) {
-                Some(node) => url(node),
-                None => entry.clone(),
-            };
-            if !old.contains(&entry) {
-                old.push(entry);
-            }
-        }
-        let Some(listed) = old.iter().find_map(|entry| self.find(entry, &url)) else {
-            return old;
+    fn updated_urls(&self, old: &[String]) -> Vec<String> {
+        let Some(listed) = old.iter().find_map(|entry| self.find(entry, &node_url)) else {
+            return old.to_vec();
         };
         let in_region = self.members.iter().find(|n| n.region == listed.region);
         let region = in_region.or(self.members.first()).map(|node| &node.region);
@@ -292,7 +266,7 @@ impl Membership {
             .members
             .iter()
             .filter(|node| Some(&node.region) == region && is_loopback(&node.quic));
-        self.update_list(&old, &url, wanted)
+        self.update_list(old, &node_url, wanted)
     }
 
     /// Removes the addresses of removed nodes from a list, and appends those of `wanted`.
@@ -324,10 +298,6 @@ impl Membership {
 
 fn quic_address(node: &NodeSpec) -> String {
     node.quic.clone()
-}
-
-fn node_url(node: &NodeSpec) -> String {
-    format!("http://{}", node.http)
 }
 
 /// Replaces a file atomically and durably, copying the owner and mode from the file `like`.

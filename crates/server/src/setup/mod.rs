@@ -1,5 +1,6 @@
 //! Cluster setup: generates the files of nodes and clients. Nothing here runs a node.
 
+mod addresses;
 pub(crate) mod container;
 pub(crate) mod enroll;
 pub(crate) mod files;
@@ -7,5 +8,4 @@ pub(crate) mod first_token;
 pub(crate) mod founding;
 pub(crate) mod grow;
 pub(crate) mod init;
-pub(crate) mod machine_port;
 pub(crate) mod members;

@@ -103,14 +103,20 @@ fn a_file_may_have_all_nodes_of_a_machine() {
         assert!(node.data_dir.ends_with(format!("c/{}/data", node.name)));
         says(
             &node.check().unwrap().to_string(),
-            &["machine-2", &node.name],
+            &["machine-2", &node.name, "listens on 127.0.0.1:7399 (TCP)"],
         );
+        assert!(node.frontends.addresses.is_empty());
     }
+    assert_eq!(report.nodes[3].http, "127.0.0.1:7399");
 
     let mistake = |flags: &[(&str, &str)]| load(flags).unwrap_err().to_string();
     says(
         &mistake(&[("name", "node-3")]),
         &["name", "unique per node"],
+    );
+    says(
+        &mistake(&[("machine_http_listen", "none")]),
+        &["missing required key 'http_listen'"],
     );
     edit(file, "\"node-3/data\"", "\"node-4/data\"");
     says(&mistake(&[]), &["nodes.node-4.data_dir", "unique per node"]);
@@ -138,12 +144,11 @@ fn address_overrides_for_several_nodes_set_the_machine_addresses() {
         ("QUORATE_HTTP_INSECURE", "true"),
     ]);
     let load = |flags: SettingPairs<'_>| NodeConfig::load_all(file, env.clone(), owned(flags));
-    for (node, files) in load(&[]).unwrap().iter().zip(&report.nodes) {
+    for node in load(&[]).unwrap() {
         assert_eq!(node.machine.http, "[::]:8080".parse().ok());
         assert_eq!(node.machine.admin, "127.0.0.1:9080".parse().ok());
         assert_eq!(node.machine.redis, "[::]:6379".parse().ok());
-        assert_eq!(node.frontends.listen.to_string(), files.http);
-        assert_eq!(node.frontends.redis_listen, None);
+        assert!(node.frontends.addresses.is_empty());
     }
     let nodes = load(&[("admin_listen", "[::]:9000")]).unwrap();
     assert_eq!(nodes[0].machine.admin, "[::]:9000".parse().ok());
@@ -162,7 +167,7 @@ fn address_overrides_for_several_nodes_set_the_machine_addresses() {
     );
     let nodes = load(&[("redis_listen", "none")]).unwrap();
     assert_eq!(nodes[0].machine.redis, None);
-    assert_eq!(nodes[0].frontends.redis_listen, None);
+    assert_eq!(nodes[0].frontends.addresses.redis, None);
 }
 
 #[test]
@@ -283,7 +288,8 @@ fn the_routes_of_administrators_stay_on_this_machine_by_default() {
         let config = load_with(&report.nodes[0].config, &given).unwrap();
         config
             .frontends
-            .admin_listen
+            .addresses
+            .admin
             .map(|address| address.to_string())
     };
     assert_eq!(admin(&[]), None, "http_listen is a loopback address");

@@ -133,6 +133,9 @@ fn a_container_runs_as_many_nodes_as_a_machine_of_the_layout() {
             assert_eq!(node.zone, node.machine_name());
             let config = configs.iter().find(|c| c.name == node.name).unwrap();
             config.check().unwrap();
+            assert_eq!(node.http, "127.0.0.1:7400");
+            assert_eq!(config.machine.http, node.http.parse().ok());
+            assert!(config.frontends.addresses.is_empty());
             let certificate = Certificate::read(&config.certificate).unwrap();
             assert_eq!(certificate.name.generation, *generation);
         }

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::common::{edit, plans, send_request, until};
 
-/// Creates a cluster of one machine with two nodes, and returns the machine's file.
+/// Creates a cluster of one machine, and returns its file. Both nodes also have their own address.
 fn machine() -> (TempDir, PathBuf) {
     let mut nodes = plans(2);
     for node in &mut nodes {
@@ -19,6 +19,7 @@ fn machine() -> (TempDir, PathBuf) {
     }
     let dir = tempfile::tempdir().unwrap();
     let report = init_with_nodes(&dir.path().join("cluster"), nodes).unwrap();
+    quorate_tests::add_node_ports(&dir.path().join("cluster"));
     (dir, report.nodes[0].config.clone())
 }
 
@@ -45,7 +46,8 @@ fn unsafe_or_ambiguous_addresses_are_rejected() {
         let error = error(&[(key, "0.0.0.0:6000")]);
         assert!(error.contains(key) && error.contains("insecure"), "{error}");
     }
-    let taken = load(&file, &[]).unwrap()[1].frontends.listen.to_string();
+    let taken = load(&file, &[]).unwrap()[1].frontends.addresses.http;
+    let taken = taken.unwrap().to_string();
     let in_use = error(&[("machine_redis_listen", &taken)]);
     assert!(in_use.contains("http_listen of node-2"), "{in_use}");
 

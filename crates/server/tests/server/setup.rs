@@ -159,7 +159,7 @@ fn http_listens_only_on_loopback() {
         let report = init(&dir.path().join("c"), &options).unwrap();
         assert_eq!(report.nodes[0].http, http);
         let config = load(&report.nodes[0].config);
-        assert_eq!(config.frontends.listen.to_string(), http);
+        assert_eq!(config.frontends.addresses.http, http.parse().ok());
     }
 }
 

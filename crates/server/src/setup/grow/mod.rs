@@ -24,13 +24,13 @@ use quorate_report::{Warning, group_in_order, host_of, is_same_host, required_ma
 use quorate_ring::{LayoutSpec, NodeId, NodeSpec};
 use serde::Serialize;
 
+use super::addresses::{addresses, layout_address, port_of};
 use super::enroll::{registered_nodes, unused_name};
 use super::files::{
     ClusterFiles, InitError, create_staging_dir, io_error, move_into, read_json, register_node,
 };
-use super::init::addresses;
 use super::members::{Membership, replace_file_like};
-use crate::config::{ConfigEditor, ConfigError, NodeAddresses, NodeConfig};
+use crate::config::{ConfigEditor, ConfigError, NodeConfig};
 
 /// The file in the cluster's directory that lists the nodes which [`grow()`] has planned, but not
 /// yet added to a configuration. The registry cannot tell them from the nodes of `enroll`.
@@ -94,8 +94,8 @@ pub struct GrownNode {
     pub data_dir: PathBuf,
     /// Its QUIC address, `host:port`.
     pub quic: String,
-    /// Its own HTTP address.
-    pub http: SocketAddr,
+    /// Its HTTP address in the layout, `host:port`.
+    pub http: String,
 }
 
 /// Adds nodes to the configuration files of existing machines in a cluster's directory, and creates
@@ -249,14 +249,13 @@ impl<'a> Planner<'a> {
             .collect();
         let mut used_ports: BTreeSet<u16> = all.filter_map(|node| port_of(&node.quic)).collect();
         for config in &configs {
-            let frontends = &config.frontends;
-            let own = [config.quic_listen, frontends.listen].into_iter();
-            let optional = frontends
-                .admin_listen
-                .into_iter()
-                .chain(frontends.redis_listen);
-            let shared = config.machine.iter().map(|(_, address)| address);
-            used_ports.extend(own.chain(optional).chain(shared).map(|it| it.port()));
+            let clients = config
+                .frontends
+                .addresses
+                .iter()
+                .chain(config.machine.iter());
+            used_ports.extend(clients.map(|address| address.port()));
+            used_ports.insert(config.quic_listen.port());
         }
         let path = dir.join(UNFINISHED_FILE);
         let mut unfinished: Vec<NodeSpec> = if path.exists() {
@@ -306,17 +305,17 @@ impl<'a> Planner<'a> {
         let existing = members.len() + waiting.len();
         let missing = self.options.nodes_per_machine.saturating_sub(existing);
         if missing > 0 {
-            self.share_addresses(&mut editor, template, template_config)?;
+            editor.share_addresses(template_config);
         }
         let mut added = Vec::new();
         for _ in 0..missing {
             let is_here = |node: &NodeSpec| node.machine_name() == machine;
             let node = match self.unfinished.iter().position(is_here) {
                 Some(index) => self.unfinished.remove(index),
-                None => self.plan_node(template)?,
+                None => self.plan_node(template, http_address(template_config))?,
             };
-            let addresses = node_addresses(&node, template_config);
-            editor.add_node(&node.name, &template.name, &addresses);
+            let port = port_of(&node.quic).unwrap_or_default();
+            editor.add_node(&node.name, &template.name, port);
             added.push(node);
         }
         Ok(MachinePlan {
@@ -343,38 +342,17 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Turns the client addresses of `node` into those of its machine, unless that has its own.
-    fn share_addresses(
-        &mut self,
-        editor: &mut ConfigEditor,
-        node: &NodeSpec,
-        config: &NodeConfig,
-    ) -> Result<(), InitError> {
-        if config.machine.http.is_none() {
-            editor.share_address(&node.name, "http_listen");
-            if config.machine.admin.is_none() {
-                editor.share_address(&node.name, "admin_listen");
-            }
-            // This port is below those of the new nodes, so `enroll` will not choose it again.
-            let (_, http) = addresses(host_of(&node.quic), self.take_port(node)?)?;
-            editor.set_http_listen(&node.name, &http);
-        }
-        if config.machine.redis.is_none() {
-            editor.share_address(&node.name, "redis_listen");
-        }
-        Ok(())
-    }
-
-    fn plan_node(&mut self, template: &NodeSpec) -> Result<NodeSpec, InitError> {
+    /// Plans a node beside `template`, on a machine that serves HTTP at `http`.
+    fn plan_node(&mut self, template: &NodeSpec, http: SocketAddr) -> Result<NodeSpec, InitError> {
         let known = self.nodes.iter().chain(&self.membership.members);
         let known: Vec<NodeSpec> = known.chain(&self.membership.removed).cloned().collect();
         let id = known.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
-        let (quic, http) = addresses(host_of(&template.quic), self.take_port(template)?)?;
+        let (quic, _) = addresses(host_of(&template.quic), self.take_port(template)?)?;
         let node = NodeSpec {
             id: NodeId(id),
             name: unused_name(self.dir, &known, None, "node", id)?,
             quic,
-            http,
+            http: layout_address(http),
             machine: Some(template.machine_name().to_owned()),
             ..template.clone()
         };
@@ -400,23 +378,10 @@ fn is_waiting(membership: &Membership, node: &NodeSpec) -> bool {
     !membership.is_member(node.id) && !membership.is_removed(node.id)
 }
 
-fn port_of(address: &str) -> Option<u16> {
-    address.rsplit_once(':')?.1.parse().ok()
-}
-
-/// Returns the addresses of `template`, with the port of `node`.
-fn node_addresses(node: &NodeSpec, template: &NodeConfig) -> NodeAddresses {
-    let port = port_of(&node.quic).unwrap_or_default();
-    let mut quic_listen = template.quic_listen;
-    quic_listen.set_port(port);
-    let advertised = template.advertise.as_ref();
-    NodeAddresses {
-        quic_listen,
-        http_listen: node.http.clone(),
-        advertise: advertised
-            .and_then(|address| address.rsplit_once(':'))
-            .map(|(host, _)| format!("{host}:{port}")),
-    }
+/// The address at which the machine of this node serves HTTP, before and after it has grown.
+fn http_address(config: &NodeConfig) -> SocketAddr {
+    let http = config.machine.http.or(config.frontends.addresses.http);
+    http.expect("a valid file has an HTTP address")
 }
 
 /// The new state of one machine.
@@ -514,10 +479,8 @@ impl MachinePlan {
     fn report(&self, dir: &Path) -> GrownMachine {
         let first = self.members.iter().find_map(|node| self.config_of(node));
         let first = first.expect("the file contains a member");
-        let (http, admin) = match first.machine.http {
-            Some(http) => (http, first.machine.admin),
-            None => (first.frontends.listen, first.frontends.admin_listen),
-        };
+        let addresses = first.machine.or(first.frontends.addresses);
+        let http = http_address(first);
         let new_count = self.new_nodes().count();
         let new_nodes = self.new_nodes().filter_map(|node| {
             let config = self.config_of(node)?;
@@ -526,7 +489,7 @@ impl MachinePlan {
                 dir: dir.join(&node.name),
                 data_dir: config.data_dir.clone(),
                 quic: node.quic.clone(),
-                http: config.frontends.listen,
+                http: node.http.clone(),
             })
         });
         GrownMachine {
@@ -537,8 +500,8 @@ impl MachinePlan {
             new_nodes: new_nodes.collect(),
             join: (new_count > 0).then(|| self.description_file(dir)),
             http,
-            admin: admin.unwrap_or(http),
-            redis: first.machine.redis.or(first.frontends.redis_listen),
+            admin: addresses.admin.unwrap_or(http),
+            redis: addresses.redis,
         }
     }
 }

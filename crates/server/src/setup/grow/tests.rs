@@ -5,7 +5,7 @@ use super::*;
 use crate::setup::enroll::{EnrollOptions, enroll};
 use crate::setup::init::{InitOptions, init};
 
-/// Creates the files of three machines, as version 0.2 does.
+/// Creates the files of three machines, as version 0.2.0 did: only nodes have addresses.
 fn cluster(nodes_per_machine: u16) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let options = InitOptions {
@@ -15,15 +15,14 @@ fn cluster(nodes_per_machine: u16) -> TempDir {
         partitions: Some(64),
         ..InitOptions::default()
     };
-    for node in init(dir.path(), &options).unwrap().nodes {
-        edit(&node.config, without_machine_keys);
+    let report = init(dir.path(), &options).unwrap();
+    quorate_tests::add_node_ports(dir.path());
+    for node in report.nodes {
+        edit(&node.config, |text| {
+            text.replace("\nmachine_", "\n#machine_")
+        });
     }
     dir
-}
-
-fn without_machine_keys(text: &str) -> String {
-    let lines = text.split_inclusive('\n');
-    lines.filter(|line| !line.starts_with("machine_")).collect()
 }
 
 fn edit(file: &Path, change: impl Fn(&str) -> String) {
@@ -83,22 +82,18 @@ fn a_single_node_file_keeps_its_settings_comments_and_addresses() {
     let [first, new] = &load(&file)[..] else {
         panic!("{text}");
     };
-    assert_eq!(first.machine.http, Some(old.frontends.listen));
-    assert_eq!(first.machine.admin, old.frontends.admin_listen);
-    assert_eq!(first.machine.redis, old.frontends.redis_listen);
-    assert_eq!(first.frontends.listen.to_string(), "127.0.0.1:7405");
+    assert_eq!(first.machine, old.frontends.addresses);
+    assert!(first.frontends.addresses.is_empty() && new.frontends.addresses.is_empty());
     assert_eq!(first.data_dir, old.data_dir);
     assert_eq!(first.ca_dir, old.ca_dir);
     assert_eq!(new.data_dir, Path::new("/ssd/quorate-node-4"));
-    assert_eq!(new.quic_listen.to_string(), "[::]:7406");
-    assert_eq!(new.advertise.as_deref(), Some("nat:7406"));
+    assert_eq!(new.quic_listen.to_string(), "[::]:7405");
+    assert_eq!(new.advertise.as_deref(), Some("nat:7405"));
     assert_eq!((new.hedge_percent, &new.ca_dir), (3, &None));
     let own = new.check().unwrap().own;
     assert_eq!((own.machine_name(), &*own.zone), ("node-1", "node-1"));
-    assert_eq!(own.quic, "db1:7406");
-
-    edit(&file, without_machine_keys);
-    assert_eq!(load(&file).len(), 2);
+    assert_eq!(own.quic, "db1:7405");
+    assert_eq!(own.http, "127.0.0.1:8080");
 }
 
 #[test]
@@ -118,11 +113,11 @@ fn a_machine_file_keeps_the_addresses_of_all_its_nodes() {
         let new = load(&file);
         let node = |name: &str| new.iter().find(|node| node.name == name).unwrap();
         assert_eq!(new.len(), count);
-        assert_eq!(new[0].machine.http, Some(old[0].frontends.listen));
-        assert_eq!(new[0].machine.redis, old[0].frontends.redis_listen);
-        assert_eq!(node("node-2").frontends.listen, old[1].frontends.listen);
-        let redis = old[1].frontends.redis_listen;
-        assert_eq!(node("node-2").frontends.redis_listen, redis);
+        assert_eq!(new[0].machine, old[0].frontends.addresses);
+        assert_eq!(
+            node("node-2").frontends.addresses,
+            old[1].frontends.addresses
+        );
         assert_eq!(node("node-7").hedge_percent, 3);
     }
 }
@@ -157,7 +152,7 @@ fn a_repeated_or_resumed_run_has_the_same_result() {
         ..EnrollOptions::default()
     };
     let enrolled = enroll(dir.path(), &on_same_host).unwrap();
-    assert!(!fs::read_to_string(file).unwrap().contains(&enrolled.http));
+    assert_eq!(enrolled.quic, "db3:7410");
 }
 
 #[test]

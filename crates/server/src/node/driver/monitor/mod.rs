@@ -95,7 +95,7 @@ impl Monitor {
             env.record_limit_hit(&name, "response memory");
         }
         let frontends = &env.config.frontends;
-        let serves_redis = frontends.redis_listen.is_some() || env.config.machine.redis.is_some();
+        let serves_redis = frontends.addresses.or(env.config.machine).redis.is_some();
         HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: tick.uptime().as_secs(),
