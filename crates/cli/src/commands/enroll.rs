@@ -57,6 +57,10 @@ pub(crate) struct EnrollArgs {
     /// of existing nodes]
     #[arg(long)]
     port: Option<u16>,
+
+    /// For scripts/bootstrap-cluster: inherit the client addresses and HTTPS files of this member
+    #[arg(long, value_name = "FILE", hide = true)]
+    template: Option<PathBuf>,
 }
 
 impl EnrollArgs {
@@ -69,6 +73,7 @@ impl EnrollArgs {
             weight: self.weight,
             host: self.host,
             port: self.port,
+            template: self.template,
         };
         super::certificates::warn_if_ca_is_external(&self.dir.join("ca"));
         if let Some(count) = self.nodes {

@@ -47,6 +47,10 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
     regions: Vec<String>,
 
+    /// For scripts/bootstrap-cluster: zones to assign each region's machines to, round-robin
+    #[arg(long, value_delimiter = ',', hide = true)]
+    zones: Vec<String>,
+
     /// Host names or addresses: one for all machines, or one per machine
     #[arg(
         long,
@@ -96,6 +100,7 @@ impl InitArgs {
             nodes_per_machine,
             partitions: self.partitions,
             regions: self.regions,
+            zones: self.zones,
             hosts: self.host,
             ca: self.ca,
             base_port: self.base_port,

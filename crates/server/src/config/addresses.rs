@@ -1,9 +1,8 @@
 //! Client addresses, and the rules for those that all nodes of a machine share.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 
-use super::sources::{MergedSettings, from_file};
+use super::sources::MergedSettings;
 use super::{ConfigError, NodeConfig, SettingSource};
 
 /// The keys for the HTTP, admin and Redis addresses of a node or a gateway.
@@ -157,25 +156,6 @@ impl MergedSettings<'_> {
         }
         Ok(addresses)
     }
-}
-
-/// Reads the ports of the machine addresses that a file sets, or none if it is unreadable. It does
-/// not validate the file, which may be meant for another host.
-pub(crate) fn read_machine_ports(file: &Path) -> Vec<u16> {
-    let nodes = from_file(file).unwrap_or_default();
-    MACHINE_KEYS
-        .iter()
-        .filter_map(|key| {
-            nodes
-                .first()?
-                .get(key)?
-                .text
-                .rsplit_once(':')?
-                .1
-                .parse()
-                .ok()
-        })
-        .collect()
 }
 
 /// Whether the two addresses cannot be bound at the same time.

@@ -37,7 +37,6 @@ use std::path::Path;
 use quorate_ring::{Layout, NodeSpec};
 
 pub use addresses::ClientAddresses;
-pub(crate) use addresses::read_machine_ports;
 pub use backups::BackupConfig;
 pub(crate) use changed_defaults::missing_explicit_settings;
 pub use check::ValidatedConfig;
@@ -49,6 +48,7 @@ pub use quorate_storage::disk::Durability;
 pub use reserve::DiskReserve;
 pub(crate) use shared::read_shared_settings;
 pub use size::parse as parse_size;
+pub use sources::read_settings;
 pub use table::{KEYS, NodeConfig};
 
 /// The network profile, which determines the timeouts between nodes.

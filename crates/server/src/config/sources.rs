@@ -242,6 +242,19 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
     from_text(path, &read_file(path)?)
 }
 
+/// Reads the text of each node's settings, for a file that is meant for another host. It neither
+/// parses the values nor resolves paths.
+///
+/// # Errors
+///
+/// If the file is unreadable or malformed, or has an unknown key.
+pub fn read_settings(path: &Path) -> Result<Vec<BTreeMap<&'static str, String>>, ConfigError> {
+    let nodes = from_file(path)?.into_iter();
+    Ok(nodes
+        .map(|node| node.into_iter().map(|(key, it)| (key, it.text)).collect())
+        .collect())
+}
+
 pub(super) fn read_file(path: &Path) -> Result<String, ConfigError> {
     read_text(path).map_err(|source| ConfigError::Read {
         what: "configuration file",
@@ -291,23 +304,7 @@ fn from_text(path: &Path, text: &str) -> Result<Vec<Settings>, ConfigError> {
         }
         all.push(settings);
     }
-    reject_unused_addresses(&common, &all)?;
     Ok(all)
-}
-
-/// Rejects a client address above the tables that every node overrides.
-fn reject_unused_addresses(common: &Settings, nodes: &[Settings]) -> Result<(), ConfigError> {
-    for key in NODE_KEYS {
-        if let Some(setting) = common.get(key)
-            && nodes.iter().all(|node| node[key].text != setting.text)
-        {
-            return Err(setting.invalid_value(format!(
-                "has no effect, because each [nodes.NAME] table sets its own; remove it, or set \
-                 machine_{key} instead"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Reads the settings in a TOML table. `key_prefix` is the table's path in the file, for error
@@ -391,14 +388,6 @@ mod tests {
 
     use super::*;
     use crate::config::size;
-
-    #[test]
-    fn an_address_that_all_nodes_override_is_an_error() {
-        let text = "http_listen = '0.0.0.0:80'\n[nodes.a]\nhttp_listen = '127.0.0.1:81'\n";
-        let error = from_text(Path::new("m.toml"), text).err().unwrap();
-        assert!(error.to_string().contains("machine_http_listen"), "{error}");
-        assert!(from_text(Path::new("m.toml"), &format!("{text}[nodes.b]")).is_ok());
-    }
 
     #[test]
     fn origins_are_written_as_browsers_send_them() {

@@ -12,7 +12,7 @@ use quorate_ring::NodeSpec;
 use quorate_transport::check_reachable;
 
 use super::files::InitError;
-use crate::config::read_machine_ports;
+use crate::config::read_settings;
 
 /// The QUIC and HTTP addresses of a node that others reach at this host. The HTTP address is always
 /// a loopback address, because HTTP is not encrypted.
@@ -60,7 +60,11 @@ pub(super) fn assign_machine_address(
     let mut used = BTreeSet::new();
     for node in others.iter().filter(|node| host(node) == host(first)) {
         let file = dir.join(format!("{}.toml", node.machine_name()));
-        used.extend(read_machine_ports(&file));
+        for (key, text) in read_settings(&file).into_iter().flatten().flatten() {
+            if key.starts_with("machine_") {
+                used.extend(port_of(&text));
+            }
+        }
         used.extend(port_of(&node.http));
     }
     let Some(port) = (1..=base_port).rev().find(|port| !used.contains(port)) else {

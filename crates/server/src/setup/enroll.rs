@@ -16,6 +16,7 @@ use super::files::{
     read_json, register_node, write_client, write_identity, write_json,
 };
 use super::first_token;
+use super::inherit::inherit;
 use super::init::check_name;
 use super::members::Membership;
 use crate::config::{missing_explicit_settings, read_shared_settings};
@@ -39,6 +40,8 @@ pub struct EnrollOptions {
     /// The node's port for QUIC, and for HTTP if it has a process of its own. `None` takes the next
     /// port after those of the known nodes.
     pub port: Option<u16>,
+    /// The configuration of a member, whose client addresses and HTTPS files the new one inherits.
+    pub template: Option<PathBuf>,
 }
 
 /// Creates the files of a new node in the directory of its cluster. The node gets an id that no
@@ -54,8 +57,13 @@ pub fn enroll(dir: &Path, options: &EnrollOptions) -> Result<NodeFiles, InitErro
     let ca = dir.join("ca");
     let nodes = registered_nodes(&ca)?;
     files.settings = inherited_settings(&dir, &nodes)?;
-    files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
-    let node = plan_node(&dir, options, &nodes)?;
+    let membership = Membership::read(&dir)?;
+    let mut node = plan_node(&dir, options, &nodes)?;
+    if let Some(template) = &options.template {
+        let machine = std::slice::from_mut(&mut node);
+        files.frontends = Some(inherit(template, &membership.members, machine)?);
+    }
+    files.layout = membership.layout_for_new_node(files.layout);
     register_node(&ca, &node)?;
     let staging = create_staging_dir(&dir)?;
     files.write_nodes(staging.path(), &node.name, &[&node])?;
@@ -121,6 +129,9 @@ pub fn enroll_machine(
     let mut new = nodes.split_off(known);
     nodes.retain(|node| !membership.is_removed(node.id));
     assign_machine_address(&mut new, &nodes, &dir, base_port)?;
+    if let Some(template) = &options.template {
+        files.frontends = Some(inherit(template, &membership.members, &mut new)?);
+    }
     let new: Vec<&NodeSpec> = new.iter().collect();
     files.layout = membership.layout_for_new_node(files.layout);
     new.iter().try_for_each(|node| register_node(&ca, node))?;

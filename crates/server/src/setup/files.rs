@@ -147,6 +147,8 @@ pub(crate) struct ClusterFiles {
     pub(crate) secret: String,
     /// The settings that the nodes share, as lines of TOML.
     pub(crate) settings: String,
+    /// The lines that replace the default HTTP address.
+    pub(crate) frontends: Option<String>,
 }
 
 impl ClusterFiles {
@@ -165,6 +167,7 @@ impl ClusterFiles {
             layout: read_json(&dir.join("layout.json"))?,
             secret: read_text(&secret).map_err(io_error("read", &secret))?,
             settings: first_settings(first_token::load(ca)?.as_ref()),
+            frontends: None,
         })
     }
 
@@ -207,7 +210,7 @@ impl ClusterFiles {
         config: &str,
         nodes: &[&NodeSpec],
     ) -> Result<(), InitError> {
-        let text = render_node_toml(nodes, &self.settings);
+        let text = render_node_toml(nodes, &self.settings, self.frontends.as_deref());
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
     }
 }
@@ -253,7 +256,7 @@ pub(crate) fn write_identity(
 }
 
 /// The configuration of one node, or of all nodes of a machine.
-fn render_node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
+fn render_node_toml(nodes: &[&NodeSpec], settings: &str, frontends: Option<&str>) -> String {
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
     let (scope, http_key) = match names.len() {
         1 => ("", "http_listen"),
@@ -262,17 +265,20 @@ fn render_node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
             "machine_http_listen",
         ),
     };
+    let default_frontends = format!(
+        "# Loopback only. Remote access requires http_certificate and http_key.\n\
+         {http_key} = \"{}\"\n",
+        nodes[0].http
+    );
     let mut text = format!(
         r#"# Quorate configuration for {}. Paths are relative to this file.
 # Every key can also be set by an environment variable, such as QUORATE_DURABILITY.
 # `quorate server --config FILE --check-config` validates and summarizes this file.
 {scope}
 {settings}
-# Loopback only. Remote access requires http_certificate and http_key.
-{http_key} = "{}"
-"#,
+{}"#,
         names.join(", "),
-        nodes[0].http
+        frontends.unwrap_or(&default_frontends)
     );
     for node in nodes {
         let name = &node.name;

@@ -28,6 +28,8 @@ pub struct InitOptions {
     pub nodes: u16,
     /// The regions, assigned to the machines round-robin. Empty for a single region named `local`.
     pub regions: Vec<String>,
+    /// The zones, assigned to the machines of each region round-robin. Empty for one per machine.
+    pub zones: Vec<String>,
     /// The number of nodes on each machine. `nodes` is a multiple of it.
     pub nodes_per_machine: u16,
     /// The number of partitions. `None` uses [`LayoutSpec::partitions_for`].
@@ -51,6 +53,7 @@ impl Default for InitOptions {
         InitOptions {
             nodes: 3,
             regions: Vec::new(),
+            zones: Vec::new(),
             nodes_per_machine: 1,
             partitions: None,
             hosts: vec!["127.0.0.1".into()],
@@ -133,6 +136,7 @@ fn create(
         )?,
         secret: new_secret(&mut rng),
         settings: first_settings(Some(&first_token)),
+        frontends: None,
     };
     // Nodes on the same machine share one configuration file.
     let mut configs: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
@@ -222,10 +226,15 @@ fn plan_nodes(dir: &Path, options: &InitOptions) -> Result<Vec<NodeSpec>, InitEr
         let machine = (per_machine > 1).then(|| format!("machine-{}", machine_index + 1));
         let host = &hosts[machine_index % hosts.len()];
         let (quic, http) = addresses(host, options.base_port + number)?;
+        let region = assign_region(&options.regions, machine_index);
+        let earlier = (0..machine_index)
+            .filter(|index| assign_region(&options.regions, *index) == region)
+            .count();
+        let zone = options.zones.iter().cycle().nth(earlier);
         nodes.push(NodeSpec {
             id: NodeId(number.into()),
-            region: assign_region(&options.regions, machine_index),
-            zone: machine.as_ref().unwrap_or(&name).clone(),
+            region,
+            zone: zone.or(machine.as_ref()).unwrap_or(&name).clone(),
             name,
             weight: 1,
             quic,

@@ -7,5 +7,6 @@ pub(crate) mod files;
 pub(crate) mod first_token;
 pub(crate) mod founding;
 pub(crate) mod grow;
+mod inherit;
 pub(crate) mod init;
 pub(crate) mod members;

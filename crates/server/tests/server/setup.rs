@@ -18,6 +18,7 @@ fn nodes_are_numbered_from_one_and_regions_assigned_in_turn() {
     let cluster = dir.path().join("of/mine");
     let options = InitOptions {
         nodes: 5,
+        zones: vec!["a".into(), "b".into()],
         regions: vec!["eu".into(), "us".into()],
         ..InitOptions::default()
     };
@@ -37,6 +38,8 @@ fn nodes_are_numbered_from_one_and_regions_assigned_in_turn() {
     let layout: Layout = serde_json::from_str(&layout).unwrap();
     let regions: Vec<&str> = layout.nodes().iter().map(|n| n.region.as_str()).collect();
     assert_eq!(regions, ["eu", "us", "eu", "us", "eu"]);
+    let zones: Vec<&str> = layout.nodes().iter().map(|n| n.zone.as_str()).collect();
+    assert_eq!(zones, ["a", "a", "b", "b", "a"]);
     quorate_client::ClientConfig::load(&report.client).unwrap();
     // The line with the client's region can be uncommented.
     let text = std::fs::read_to_string(&report.client).unwrap();

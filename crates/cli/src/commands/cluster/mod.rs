@@ -29,6 +29,7 @@ mod upgrade;
 pub(crate) use add::add;
 use clap::Subcommand;
 pub(crate) use machines::{MACHINE_PREFIX, bare_machine_name, nodes_named, remark_if_ambiguous};
+pub(crate) use progress::{is_finished, read_progress};
 use quorate_client::Client;
 use quorate_ring::NodeSpec;
 pub(crate) use stage::stage_with_override;

@@ -51,10 +51,18 @@ impl ProgressArgs {
     }
 }
 
-async fn read_progress(client: &Client) -> Result<LayoutProgress, Failure> {
+pub(crate) async fn read_progress(client: &Client) -> Result<LayoutProgress, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let status = client.status().await.map_err(Failure::new)?;
     Ok(LayoutProgress::new(&known, &status))
+}
+
+/// Whether this layout version or a later one is active, and all regions have purged the keyspaces
+/// that they have left. The responding node may still report on an older layout.
+pub(crate) fn is_finished(progress: &LayoutProgress, version: u64) -> bool {
+    progress.version >= version
+        && matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping)
+        && progress.keyspace_purges.iter().all(|purge| purge.free)
 }
 
 fn print_progress(progress: &LayoutProgress) -> Result<(), Failure> {
@@ -149,8 +157,7 @@ fn table_rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     rows
 }
 
-/// Shows the progress until this layout version or a later one is active, and all regions have
-/// purged the keyspaces that they no longer replicate.
+/// Shows the progress until the change to this layout version [has finished](is_finished).
 pub(super) async fn follow(
     cluster: &ClusterArgs,
     client: &Client,
@@ -169,18 +176,7 @@ pub(super) async fn follow(
         match read_progress(client).await {
             Ok(progress) => {
                 failing_since = None;
-                // Compare versions, because the responding node may still report on an older
-                // layout.
-                let is_known = progress.version >= version;
-                let is_complete =
-                    matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);
-                if is_known
-                    && is_complete
-                    && progress
-                        .keyspace_purges
-                        .iter()
-                        .all(|keyspace_purge| keyspace_purge.free)
-                {
+                if is_finished(&progress, version) {
                     if let Some(bar) = &bar {
                         bar.finish_and_clear();
                     }
