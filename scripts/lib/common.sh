@@ -279,7 +279,10 @@ find_or_build() {
     fi
 }
 
-# Whether nothing listens on this TCP port. A node uses the same port number for UDP.
+# Prints the pattern for a socket with this local port in /proc/net/udp.
+udp_port_pattern() { printf '^ *[0-9]*: [0-9A-F]*:%04X ' "$1"; }
+
+# Whether nothing listens on this TCP port.
 port_is_free() { ! (: <"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 # Reserves a port until this script exits. Fails if another running script has claimed it too.
@@ -298,6 +301,8 @@ free_base_port() {
     local count=$1 base port
     for ((base = 7400; base + count < 9800; base += 10)); do
         for ((port = base + 1; port <= base + count; port++)); do
+            # The nodes of a machine use their ports only for UDP.
+            ! grep -qs "$(udp_port_pattern "$port")" /proc/net/udp{,6} || continue 2
             port_is_free "$port" && reserve_port "$port" || continue 2
         done
         printf '%s\n' "$base"

@@ -2,14 +2,15 @@
 # The cluster directory and the membership, for scripts/bootstrap-cluster.
 #
 # A machine is a configuration file NAME.toml, and the process that runs its nodes. Functions take
-# any of its nodes to identify it. The binary may be that of 0.2.0, which lacks `quorate bootstrap`.
+# any of its nodes to identify it.
 #
 # DIR/bootstrap has one file per record:
 #   mode                     `local` or `ssh`; also shows that this script manages the cluster
 #   options                  the creation options
 #   binary, ssh, remote-dir  QUORATE_BINARY, QUORATE_SSH and REMOTE_DIR
 #   login-HOST               the ssh destination of a host
-#   unfounded, zones         the remaining steps of the creation
+#   unfounded                exists until a new cluster on other hosts is founded
+#   machine-NODE             the machine of a removed node
 #   rollout                  a node of each machine that an unfinished --restart has touched
 #   growth                   the checksums of the hosts' configurations during a --grow
 
@@ -18,7 +19,7 @@ readonly records=$dir/bootstrap
 recorded() { cat "$records/$1" 2>/dev/null || true; }
 record() { printf '%s\n' "$2" >"$records/.new" && mv "$records/.new" "$records/$1"; }
 
-record_names='mode|options|binary|ssh|remote-dir|login-.+|unfounded|zones|rollout|growth|\.new'
+record_names='mode|options|binary|ssh|remote-dir|(login|machine)-.+|unfounded|rollout|growth|\.new'
 readonly record_names
 
 # Rejects a DIR/bootstrap that this script has not created. The script creates the lock file first.
@@ -40,7 +41,7 @@ delete_records() {
 
 cluster_exists() { [ -e "$dir/layout.json" ]; }
 is_remote() { [ "$mode" = ssh ]; }
-is_created() { [[ ! -e $records/unfounded && ! -e $records/zones ]]; }
+is_created() { [ ! -e "$records/unfounded" ]; }
 
 require_created() {
     is_created || die "the creation of the cluster in $dir is unfinished." \
@@ -78,7 +79,7 @@ lock_cluster() {
 }
 
 open_cluster() {
-    cluster_id=$(sed -n 's/.*"cluster": *"\([0-9a-f]*\)".*/\1/p' "$dir/layout.json")
+    cluster_id=$(read_cluster_id)
     [ -n "$cluster_id" ] || die "no cluster id found in $dir/layout.json."
     refresh
 }
@@ -101,20 +102,15 @@ refresh() {
 
 # Loads `machines`, their names in order, `machine_of` by node, and `nodes_of` by machine. `leads`
 # has one node of each machine, which is a member if possible, and `lead_of` has it by machine.
+# `member_leads` has only the members among them.
 declare -A machine_of nodes_of lead_of
 group_nodes() {
-    local node machine file
-    machines=() leads=() machine_of=() nodes_of=() lead_of=()
-    for file in "$dir"/*.toml.removed; do
-        [ -e "$file" ] || continue
-        machine=$(basename "$file" .toml.removed)
-        while read -r node; do
-            machine_of[$node]=$machine
-        done < <(sed -n 's/^\[nodes\.\(.*\)\].*/\1/p' "$file")
-    done
+    local node machine
+    machines=() leads=() member_leads=() machine_of=() nodes_of=() lead_of=()
     for node in "${all[@]}"; do
         machine=${config[$node]%.toml}
-        [ "$machine" != - ] || machine=${machine_of[$node]:-$node}
+        [ "$machine" != - ] || machine=$(recorded "machine-$node")
+        machine=${machine:-$node}
         machine_of[$node]=$machine
         if [ -z "${nodes_of[$machine]:-}" ]; then
             machines+=("$machine")
@@ -124,18 +120,21 @@ group_nodes() {
         fi
         nodes_of[$machine]+="$node "
     done
-    for machine in "${machines[@]}"; do leads+=("${lead_of[$machine]}"); done
+    for machine in "${machines[@]}"; do
+        leads+=("${lead_of[$machine]}")
+        [ "${state[${leads[-1]}]}" != member ] || member_leads+=("${leads[-1]}")
+    done
 }
 
-# siblings NODE [STATE]: prints the nodes of this node's machine, or those of them in this state.
-siblings() {
+# colocated NODE [STATE]: prints the nodes of this node's machine, or those of them in this state.
+colocated() {
     local node
     for node in ${nodes_of[${machine_of[$1]}]}; do
         [ "${state[$node]}" != "${2:-${state[$node]}}" ] || echo "$node"
     done
 }
 
-count_siblings() { siblings "$@" | wc -l; }
+count_colocated() { colocated "$@" | wc -l; }
 
 # Prints an unused name for a new machine of a local cluster.
 suggest_name() {
@@ -144,68 +143,8 @@ suggest_name() {
     echo "$prefix-$number"
 }
 
-is_0_2_0() { ! "$quorate" bootstrap --help &>/dev/null; }
-
 host_of() { tr -d '[]' <<<"${address[$1]%:*}"; }
 port_of() { echo "${address[$1]##*:}"; }
 
 # contains WORD WORD…: whether the first word is among the others.
 contains() { [[ " ${*:2} " = *" $1 "* ]]; }
-
-# Succeeds when this layout version or a later one is active, and removed regions have purged their
-# keyspaces.
-probe_layout() {
-    local progress version summary
-    # The summary comes first, so that it never describes a change that has just finished.
-    summary=$("$quorate" cluster progress "${client[@]}" 2>&1) || true
-    if ! progress=$("$quorate" cluster progress "${client[@]}" -o json 2>&1); then
-        reason=${progress:-The progress is unknown.}
-        # While any node responds, the failure may be transient. A stopped member is then not its
-        # cause, and may be the node that --dead is about to remove.
-        refresh
-        contains yes "${responds[@]}" || diagnose_stopped_members
-        give_up_after $fault_grace_s "See --status, and repeat the command."
-        return 0
-    fi
-    version=$(sed -n 's/^{"version":\([0-9]*\).*/\1/p' <<<"$progress")
-    if [ "$version" -ge "$1" ]; then
-        [[ $progress != *'"stage":"done"'* ]] || return 0
-        [[ $progress != *'"stage":"dropping"'* || $progress = *'"free":false'* ]] || return 0
-    fi
-    reason=$(grep -E '^(Layout|Region) |^[a-z]+\[' <<<"$summary") ||
-        reason="The progress is unknown."
-    if [[ $progress = *'"stage":"bootstrapping","paused":true'* ]]; then
-        # A change that moves no data finishes despite the pause.
-        give_up_after 3 "Rebalancing is paused. Run 'quorate cluster resume'."
-    elif has_warning node_down; then
-        diagnose_stopped_members
-        reason+=$'\n'"If a node is permanently lost, see: quorate cluster declare-dead --help"
-    fi
-    diagnose_warnings
-}
-
-# await_layout [VERSION]: waits for a layout change in progress, such as that of an interrupted
-# command. There is no timeout, because moving the data can take days.
-await_layout() {
-    wait_for 0 "no layout change is in progress" \
-        "This does not cancel a layout change. Repeat the command." probe_layout "${1:-0}"
-}
-
-# apply HINT OPTION…: shows the plan for these options of `quorate cluster plan`, with its warnings,
-# applies it, and waits until the data has moved.
-apply() {
-    local version failure=("failed to change the layout; see the error above." "$1")
-    # The options name every node of a machine, so the note about an ambiguous name does not apply.
-    local filter='/^To apply, run/d; /^To monitor progress/d; /^Note: .* means only the node/d'
-    shift
-    say "Changing the layout"
-    "$quorate" cluster plan "${client[@]}" "$@" 2>&1 | sed "$filter" || die "${failure[@]}"
-    version=$("$quorate" cluster plan "${client[@]}" "$@" -o json 2>/dev/null | tr -d ' \n' |
-        sed -n 's/.*"version":\([0-9]*\).*/\1/p') || die "${failure[@]}"
-    "$quorate" cluster apply "${client[@]}" "$@" --version "$version" \
-        ${accept_loss:+--accept-loss} ${accept_fewer_replicas:+--accept-fewer-replicas} \
-        ${accept_full_disks:+--accept-full-disks} 2>&1 | sed "$filter" ||
-        die "${failure[@]}"
-    await_layout "$version"
-    refresh
-}

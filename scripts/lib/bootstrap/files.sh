@@ -1,15 +1,9 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # Deploys a node's binary, configuration and keys, for scripts/bootstrap-cluster. The files are
-# copied to REMOTE_DIR/.staged and validated there, and only then renamed into place.
+# copied to .staged in REMOTE_DIR, or in DIR for a local cluster, and validated there. Only then are
+# they renamed into place, because a running node reloads some of them.
 
 readonly bundle=$records/bundle
-
-# setting KEY CONFIG: prints the values of a key in a configuration file, without quotes.
-setting() { setting_in_input "$1" <"$dir/$2"; }
-setting_in_input() {
-    local value="\"([^\"]*)\"|'([^']*)'|([[:alnum:]]+)"
-    sed -n -E "s/^\s*$1\s*=\s*($value).*/\2\3\4/p"
-}
 
 # Whether DIR provides this file. Absolute paths and paths outside DIR are left to the host.
 is_deployable() { [[ $1 != /* && /$1 != */../* && -f $dir/$1 ]]; }
@@ -18,6 +12,7 @@ is_deployable() { [[ $1 != /* && /$1 != */../* && -f $dir/$1 ]]; }
 bundle_file() {
     local source=$dir/${2:-$1} ca_key
     if ! is_deployable "${2:-$1}" || contains "$1" "${bundled[@]}"; then return 0; fi
+    is_remote || ! cmp -s "$source" "$dir/$1" || return 0
     ca_key=$(sed -n '/BEGIN.*PRIVATE KEY/ { n; p; q; }' "$dir/ca/ca.key" 2>/dev/null) || true
     [ -z "$ca_key" ] || ! grep -qFf <(echo "$ca_key") "$source" ||
         die "$source contains the CA key, which is never copied to a host." "Use another key."
@@ -56,8 +51,8 @@ bundle_certificate() {
 # bundle_certificates NODE CERTIFICATE_SETTING KEY_SETTING
 bundle_certificates() {
     local certificates keys index
-    mapfile -t certificates < <(setting "$2" "${config[$1]}")
-    mapfile -t keys < <(setting "$3" "${config[$1]}")
+    mapfile -t certificates < <(paths_in "${config[$1]}" "$2")
+    mapfile -t keys < <(paths_in "${config[$1]}" "$3")
     for index in "${!certificates[@]}"; do
         bundle_certificate "$1" "${certificates[index]}" "${keys[index]:-}"
     done
@@ -65,33 +60,34 @@ bundle_certificates() {
 
 # Collects the files that the node's configuration refers to.
 make_bundle() {
-    local file=${config[$1]} key path paths text
+    local file=${config[$1]} path paths text
     rm -rf "$bundle"
     mkdir -m 700 "$bundle"
     bundled=()
     # The copies of ca.pem in the node directories of DIR are stale after a CA rotation.
-    mapfile -t paths < <(setting ca "$file")
+    mapfile -t paths < <(paths_in "$file" ca)
     for path in "${paths[@]}"; do
         ! is_deployable "$path" || bundle_file "$path" ca/ca.pem
     done
-    mapfile -t paths < <(for key in layout node secret backup_key; do setting $key "$file"; done)
+    mapfile -t paths < <(paths_in "$file" 'layout|node|secret|backup_key')
     for path in "${paths[@]}" backup.key; do bundle_file "$path"; done
     bundle_certificates "$1" certificate key
     bundle_certificates "$1" http_certificate http_key
 
-    # A copy of the configuration that refers to the staged files, and otherwise to the host's.
+    # A copy of the configuration that refers to the staged files, and otherwise to the host's. In
+    # DIR, a file with the suffix .toml would count as a machine.
     text=$(cat "$dir/$file")
     for path in "${bundled[@]}"; do
         text=${text//"\"$path\""/"\".staged/$path\""}
         text=${text//"'$path'"/"'.staged/$path'"}
     done
-    printf '%s\n' "$text" >"$bundle/.staged.toml"
+    printf '%s\n' "$text" >"$bundle/.staged.conf"
     bundle_file "$file"
 }
 
 readonly unpack='
     umask 077
-    rm -rf .staged && mkdir .staged && tar -C .staged -xof - && mv .staged/.staged.toml .'
+    rm -rf .staged && mkdir .staged && tar -C .staged -xof - && mv .staged/.staged.conf .'
 
 # Renames the files, because a running node may be reading or executing them.
 # shellcheck disable=SC2016
@@ -100,57 +96,36 @@ readonly install='
     for file; do
         mkdir -p "$(dirname "$file")" && mv -f ".staged/$file" "$file" || exit 1
     done
-    rm -rf .staged .staged.toml'
-
-# Validates a local node's files with the current ca.pem, and only then installs it, because a
-# running node reloads it. The staged configuration has no .toml suffix, so it is not a node's.
-deploy_locally() {
-    local staged=${config[$1]}.staged text path stale=() code=0
-    text=$(cat "$dir/${config[$1]}") || return
-    while read -r path; do
-        is_deployable "$path" && ! cmp -s "$dir/ca/ca.pem" "$dir/$path" || continue
-        cp "$dir/ca/ca.pem" "$dir/$path.new" || return
-        text=${text//"\"$path\""/"\"$path.new\""}
-        text=${text//"'$path'"/"'$path.new'"}
-        stale+=("$dir/$path")
-    done < <(setting ca "${config[$1]}" | sort -u)
-    printf '%s\n' "$text" >"$dir/$staged" || return
-    on "$1" "$quorate" server --config "$staged" --check-config >/dev/null || code=$?
-    rm "$dir/$staged"
-    for path in "${stale[@]}"; do
-        if [ $code = 0 ]; then mv "$path.new" "$path" || return; else rm "$path.new"; fi
-    done
-    return $code
-}
+    rm -rf .staged .staged.conf'
 
 # Validates the files of the node's machine on its host, and installs them. Does not touch its
 # process or data.
 deploy_node() {
-    local login bundled installed other program=./quorate machine=${machine_of[$1]}
-    local failure=("invalid configuration or binary for $machine; see the error above."
-        "$machine was not changed. Correct $machine.toml or QUORATE_BINARY, and try again.")
-    for other in "${all[@]}"; do
-        [ "${state[$other]}" != removed ] || ! grep -qF "[nodes.$other]" "$dir/${config[$1]}" ||
-            die "removed node $other is still in ${config[$1]}." "Delete its table."
-    done
-    if ! is_remote; then
-        deploy_locally "$1" || die "${failure[@]}"
-        return 0
+    local login bundled installed report node program=$quorate machine=${machine_of[$1]}
+    if is_remote; then
+        login=$(login_of "$(host_of "$1")")
+        note "$machine: copying to $login"
+        reach "$login"
     fi
-    login=$(login_of "$(host_of "$1")")
-    note "$machine: copying to $login"
-    reach "$login"
     make_bundle "$1"
     tar -C "$bundle" -cf - . | on "$1" sh -c "$unpack"
     rm -r "$bundle"
-    installed=$(on "$1" sh -c '[ ! -e quorate ] || cksum <quorate')
-    if [ "$installed" != "$(cksum <"$quorate")" ]; then
-        on "$1" sh -c 'cat >.staged/quorate && chmod 755 .staged/quorate' <"$quorate"
-        bundled+=(quorate)
-        program=.staged/quorate
+    if is_remote; then
+        program=./quorate
+        installed=$(on "$1" sh -c '[ ! -e quorate ] || cksum <quorate')
+        if [ "$installed" != "$(cksum <"$quorate")" ]; then
+            on "$1" sh -c 'cat >.staged/quorate && chmod 755 .staged/quorate' <"$quorate"
+            bundled+=(quorate)
+            program=.staged/quorate
+        fi
     fi
-    on "$1" "$program" server --config .staged.toml --check-config >/dev/null ||
-        die "${failure[@]}"
+    report=$(on "$1" "$program" server --config .staged.conf --check-config) ||
+        die "invalid configuration or binary for $machine; see the error above." \
+            "$machine was not changed. Correct $machine.toml or QUORATE_BINARY, and try again."
+    for node in $(colocated "$1" removed); do
+        [[ $report != *" $node (id "* ]] ||
+            die "removed node $node is still in ${config[$1]}." "Delete its table."
+    done
     on "$1" sh -c "$install" install "${bundled[@]}"
 }
 
@@ -170,9 +145,9 @@ renewal_hint() {
 replace_expired_certificates() {
     local node pid path paths installed is_renewed renewed=()
     has openssl || return 0
-    for node in "${leads[@]}"; do
-        [[ ${state[$node]} = member && ${config[$node]} != - ]] || continue
-        mapfile -t paths < <(setting certificate "${config[$node]}")
+    for node in "${member_leads[@]}"; do
+        [ "${config[$node]}" != - ] || continue
+        mapfile -t paths < <(paths_in "${config[$node]}" certificate)
         is_renewed=
         for path in "${paths[@]}"; do
             is_deployable "$path" || continue

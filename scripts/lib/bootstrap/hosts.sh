@@ -59,9 +59,6 @@ reach() {
         "Clusters that share a host need different values for REMOTE_DIR and --base-port."
 }
 
-# Prints the pattern for a socket with this local port in /proc/net/udp.
-udp_port_pattern() { printf '^ *[0-9]*: [0-9A-F]*:%04X ' "$1"; }
-
 # require_free_ports LOGIN FIRST COUNT
 require_free_ports() {
     local port sockets
@@ -83,6 +80,17 @@ capacity_of() {
     in_remote_dir "$1" sh -c "$measure" <"$quorate" ||
         die "failed to get the cores and memory of $1; see the error above." \
             "Correct QUORATE_BINARY, or set the node count with --nodes-per-machine."
+}
+
+# size_machines OPTION…: sets `per_machine` by the smallest of the hosts in `logins`.
+size_machines() {
+    local login capacities=()
+    for login in "${logins[@]}"; do
+        capacities+=("$(capacity_of "$login")")
+        note "$login: its cores and memory allow a node count of ${capacities[-1]}"
+    done
+    per_machine=$("$quorate" bootstrap size "${capacities[@]}" "$@")
+    note "nodes per machine: $per_machine; to override this, use --nodes-per-machine"
 }
 
 # Runs on a node's host. Prints the ids of the servers that use this configuration file, whoever

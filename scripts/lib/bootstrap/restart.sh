@@ -24,6 +24,7 @@ await_safe_restart() { wait_for "$1" "it is safe to stop a node" "${2:-}" probe_
 
 # Restarts a node's process with validated files, and appends its configuration to `restarted`.
 restart_node() {
+    local pid
     deploy_node "$1"
     record rollout "$(recorded rollout) $1"
     if find_node "$1"; then
@@ -38,16 +39,6 @@ restart_node() {
 }
 
 needs_restart() { [ "${state[$1]}" = member ] && ! contains "${config[$1]}" "${restarted[@]}"; }
-
-# Whether a layout change is removing all nodes of this node's machine, or has removed them since
-# the last `refresh`. The pattern relies on the field order of `NodeProgress`.
-is_departing() {
-    local progress names
-    names=$(siblings "$1" | paste -sd '|')
-    progress=$("$quorate" cluster progress "${client[@]}" -o json 2>/dev/null) || return 1
-    ! grep -qE "\"name\":\"($names)\",\"machine\":\"[^\"]*\",\"role\":\"(normal|joining)\"" \
-        <<<"$progress"
-}
 
 other_members_are_ready() {
     local node
@@ -75,25 +66,20 @@ recover_rollout() {
     fi
 }
 
-# 0.2.0 rejects the machine addresses. Checks all files first, so that no rollback ends half-way.
-require_compatible_files() {
-    local node files=()
-    is_0_2_0 || return 0
-    for node in "${leads[@]}"; do
-        [[ ${state[$node]} = member && ${config[$node]} != - ]] || continue
-        ! grep -qE '^\s*machine_\w+_listen' "$dir/${config[$node]}" || files+=("${config[$node]}")
+require_running_members() {
+    local node pid
+    for node in "${member_leads[@]}"; do
+        find_node "$node" ||
+            die "no process found for ${machine_of[$node]}; rolling restart aborted." \
+                "See --status."
     done
-    [ ${#files[@]} = 0 ] ||
-        die "0.2.0 does not support the machine addresses in ${files[*]}; nothing was changed." \
-            "Move clients to the nodes' addresses, and delete the machine_*_listen keys."
 }
 
 restart() {
-    local node machine pid restarted=()
+    local node machine restarted=()
     lock_cluster
     require_created
     open_cluster
-    require_compatible_files
     replace_expired_certificates
     [ ! -e "$records/rollout" ] || recover_rollout
     if [ ${#restarted[@]} = 0 ]; then
@@ -101,11 +87,7 @@ restart() {
     else
         await_safe_restart $settle_timeout_s "$rollback_hint"
     fi
-    for node in "${leads[@]}"; do
-        [ "${state[$node]}" != member ] || find_node "$node" ||
-            die "no process found for ${machine_of[$node]}; rolling restart aborted." \
-                "See --status."
-    done
+    require_running_members
     for machine in "${machines[@]}"; do
         node=${lead_of[$machine]}
         needs_restart "$node" || continue

@@ -1,32 +1,17 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # Creation, start, --status and --stop of scripts/bootstrap-cluster.
 
-# Sets `per_machine` by the smallest of the hosts with these logins.
-size_machines() {
-    local login capacities=() names
-    for login; do
-        capacities+=("$(capacity_of "$login")")
-        note "$login: its cores and memory allow a node count of ${capacities[-1]}"
-    done
-    IFS=, read -ra names <<<"${regions:-local}"
-    per_machine=$("$quorate" bootstrap size "${capacities[@]}" --regions ${#names[@]} \
-        ${partitions:+--partitions "$partitions"})
-    note "nodes per machine: $per_machine; to override this, use --nodes-per-machine"
-}
-
 make_cluster() {
-    local count args=() login logins=() index shared_ports=0
+    local count args=() login logins=() index names shared_ports=0
     require_own_records
-    [ -z "$regions" ] || args+=(--regions "$regions")
-    [ -z "$partitions" ] || args+=(--partitions "$partitions")
     if is_remote; then
         for login in "${new_hosts[@]}"; do
             logins+=("$(tr -d '[]' <<<"$login")")
             reach "${logins[-1]}"
         done
-        # 0.2.0 cannot measure a host.
-        ! is_0_2_0 || per_machine=${per_machine:-1}
-        [ -n "$per_machine" ] || size_machines "${logins[@]}"
+        IFS=, read -ra names <<<"${regions:-local}"
+        [ -n "$per_machine" ] ||
+            size_machines --regions ${#names[@]} ${partitions:+--partitions "$partitions"}
         for index in "${!logins[@]}"; do
             require_free_ports "${logins[index]}" \
                 $((${base_port:-7400} + index * per_machine + 1)) "$per_machine"
@@ -41,7 +26,8 @@ make_cluster() {
         base_port=${base_port:-$(($(free_base_port $((count + shared_ports))) + shared_ports))}
     fi
     args+=(--nodes "$count" --nodes-per-machine "$per_machine")
-    [ -z "$base_port" ] || args+=(--base-port "$base_port")
+    args+=(${regions:+--regions "$regions"} ${zones:+--zones "$zones"})
+    args+=(${partitions:+--partitions "$partitions"} ${base_port:+--base-port "$base_port"})
 
     say "Creating a cluster in $dir"
     # The records go first, so that a cluster never exists without them.
@@ -58,7 +44,6 @@ make_cluster() {
         record "login-$(host_in "$login")" "$(tr -d '[]' <<<"$login")"
     done
     ! is_remote || record unfounded ''
-    [ -z "$zones" ] || record zones "$zones"
     "$quorate" init "$dir" "${args[@]}" -o json >/dev/null || {
         if ! cluster_exists; then
             delete_records
@@ -74,9 +59,9 @@ make_cluster() {
 start_members() {
     local node machine
     failed=()
-    for machine in "${machines[@]}"; do
-        node=${lead_of[$machine]}
-        [ "${state[$node]}" = member ] && ! contains "$machine" "${started[@]}" || continue
+    for node in "${member_leads[@]}"; do
+        machine=${machine_of[$node]}
+        ! contains "$machine" "${started[@]}" || continue
         if [ "${responds[$node]}" = yes ] || find_node "$node"; then
             continue
         elif [ $? = 255 ] || [ "${config[$node]}" = - ]; then
@@ -121,24 +106,6 @@ found_cluster() {
         on "$first" test -e "$first/FOUNDED" || die "failed to create the cluster."
 }
 
-# `quorate init` puts each machine into a zone of its own, so --zones takes a layout change.
-assign_zones() {
-    local node names wanted is_staged=
-    local -A assigned=()
-    IFS=, read -ra names <<<"$(recorded zones)"
-    await_layout
-    refresh
-    for node in "${leads[@]}"; do
-        wanted=${names[${assigned[${region_of[$node]}]:-0} % ${#names[@]}]}
-        assigned[${region_of[$node]}]=$((${assigned[${region_of[$node]}]:-0} + 1))
-        [ "${zone[$node]}" != "$wanted" ] || continue
-        "$quorate" cluster relocate "${client[@]}" "$node" --zone "$wanted" >/dev/null
-        is_staged=1
-    done
-    [ -z "$is_staged" ] || apply "Repeat the command to assign the zones."
-    rm "$records/zones"
-}
-
 up() {
     local node machine started=() failed=() count=0 add_argument=HOST
     local hint="If a machine is permanently lost, use --replace MACHINE --dead."
@@ -152,11 +119,11 @@ up() {
         make_cluster
     fi
     # Remote nodes store their data on their hosts, so the local founding markers are of no use.
-    [ ! -e "$records/unfounded" ] || rm -rf "$dir"/node-*/data
+    is_created || rm -rf "$dir"/node-*/data
     open_cluster
     start_members
     replace_expired_certificates
-    if [ -e "$records/unfounded" ] && [ ${#failed[@]} = 0 ]; then
+    if ! is_created && [ ${#failed[@]} = 0 ]; then
         found_cluster
         rm "$records/unfounded"
     fi
@@ -175,11 +142,9 @@ up() {
     [ ${#failed[@]} = 0 ] ||
         die "failed to start ${failed[*]}: host unavailable, or configuration not found in $dir." \
             "$hint"
-    for node in "${leads[@]}"; do
-        [ "${state[$node]}" = member ] || continue
+    for node in "${member_leads[@]}"; do
         wait_for $ready_timeout_s "${machine_of[$node]} is ready" '' probe_member "$node"
     done
-    [ ! -e "$records/zones" ] || assign_zones
     list_machines
     say "Cluster ready in $SECONDS s"
     is_remote || add_argument=$(suggest_name)
@@ -213,10 +178,10 @@ token_example() {
     local file=$dir/client/token.header node addresses url
     [ -e "$file" ] || return 0
     printf '\nHTTP and Redis clients need a token. The first one is in %s\n' "$file"
-    for node in "${leads[@]}"; do
+    for node in "${member_leads[@]}"; do
         addresses=$(client_addresses "$node")
         # An HTTPS URL needs the name in its certificate.
-        [[ ${state[$node]} = member && $addresses =~ ^HTTP\ ([^,]+) ]] || continue
+        [[ $addresses =~ ^HTTP\ ([^,]+) ]] || continue
         url=http://${BASH_REMATCH[1]}/v1/buckets
         if is_remote; then
             printf "  ssh %q 'curl -sS -H @- %s' <%q\n" "$(login_of "$(host_of "$node")")" \
@@ -240,13 +205,13 @@ describe_machine() {
     else
         process="not running"
     fi
-    count=$(count_siblings "$1" "${state[$1]}")
+    count=$(count_colocated "$1" "${state[$1]}")
     location=${address[$1]}
     [ "$count" = 1 ] || location="$count nodes on $(host_of "$1")"
     addresses=$(client_addresses "$1")
     process+=${addresses:+, $addresses}
     note "${machine_of[$1]}: ${state[$1]}, $location, $process" 2>&1
-    for other in $(siblings "$1"); do
+    for other in $(colocated "$1"); do
         [ "${state[$other]}" = "${state[$1]}" ] || note "  $other: ${state[$other]}" 2>&1
     done
 }

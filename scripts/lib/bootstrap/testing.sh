@@ -58,10 +58,8 @@ make_certificate() {
         -keyout "$1.key" -out "$1.pem" 2>/dev/null
 }
 
-# Makes these node configurations serve HTTPS on all interfaces. They also state the defaults that
-# an earlier version lacks.
+# Makes these node configurations serve HTTPS on all interfaces.
 enable_https() {
     sed -i 's/^http_listen = ".*:/http_listen = "0.0.0.0:/' "$@"
-    printf '%s\n' 'http_authentication = "token"' 'http_certificate = "https.pem"' \
-        'http_key = "https.key"' 'auto_create_buckets = false' | tee -a "$@" >/dev/null
+    printf '%s\n' 'http_certificate = "https.pem"' 'http_key = "https.key"' | tee -a "$@" >/dev/null
 }

@@ -70,7 +70,7 @@ is_stopped() {
 
 # Prints the warning about a node that has failed, while its process runs other nodes.
 failure_of() {
-    [ "$(count_siblings "$1")" != 1 ] || return 0
+    [ "$(count_colocated "$1")" != 1 ] || return 0
     "$quorate" status "${client[@]}" --check-restart 2>&1 | grep -F '[node_failed]' |
         grep -wF "$1" || true
 }
@@ -133,7 +133,7 @@ probe_responses() {
     local machine node
     refresh
     for machine; do
-        for node in $(siblings "${lead_of[$machine]}" member); do
+        for node in $(colocated "${lead_of[$machine]}" member); do
             [ "${responds[$node]}" != yes ] || continue
             ! is_stopped "$node" || break
             diagnose_silent_node "$node"
@@ -165,7 +165,7 @@ all_members_wait() {
 # because the machine's HTTP address may be reachable only from its own host.
 probe_ready() {
     local node
-    for node in $(siblings "$1" member); do
+    for node in $(colocated "$1" member); do
         probe_node_ready "$node"
         [ -z "$reason" ] || return 0
     done
