@@ -55,8 +55,7 @@ pub struct NodeSpec {
     /// The `host:port` at which other nodes and clients reach the node over QUIC. It is not
     /// interpreted here. At most 259 bytes without spaces or control characters.
     pub quic: String,
-    /// The node's HTTP `host:port`, with the same limits as `quic`. The nodes of a machine may share
-    /// it.
+    /// The node's HTTP `host:port`, with the same limits as `quic`. Colocated nodes may share it.
     pub http: String,
     /// The machine on which the node runs, with the same limits as a name. Two replicas of a
     /// partition never share a machine. `None` means a machine named after the node; see

@@ -128,8 +128,8 @@ impl ConfigEditor {
         self.document.insert_formatted(&new, address);
     }
 
-    /// Adds a node with the settings of `template`, and with another QUIC port. Its files are in the
-    /// directory `name`.
+    /// Adds a node with the settings of `template`, and with another QUIC port. Its files are in
+    /// the directory `name`.
     pub(crate) fn add_node(&mut self, name: &str, template: &str, port: u16) {
         let source = self.node(template);
         let data_dir = source["data_dir"].as_str().unwrap_or_default();

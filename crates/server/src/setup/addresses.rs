@@ -69,7 +69,7 @@ pub(super) fn assign_machine_address(
     }
     let Some(port) = (1..=base_port).rev().find(|port| !used.contains(port)) else {
         return Err(InitError::Options(format!(
-            "base port {base_port} too low: no port up to it is free for {}; use a higher base port",
+            "base port {base_port} too low: no port up to it is free for {}; use a higher one",
             first.machine_name()
         )));
     };
