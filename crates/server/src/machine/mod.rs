@@ -221,7 +221,7 @@ fn prepare(
 ) -> Result<(Acceptor, Arc<Shared>), StartError> {
     NodeConfig::check_machine(configs)?;
     // Report a port that is in use before all nodes have opened their databases.
-    for (_, address) in configs[0].machine.iter() {
+    for address in configs[0].machine.iter() {
         let address = with_ipv4_fallback(address);
         TcpListener::bind(address).map_err(|source| StartError::Tcp { address, source })?;
     }
