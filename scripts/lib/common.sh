@@ -220,6 +220,19 @@ package_clients() {
     (cd crates/client-python && "$work/python/bin/hatchling" build --directory "$out" >/dev/null)
 }
 
+# Whether Node.js 26 or newer and npm are installed.
+has_nodejs() { has npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'; }
+
+# Installs the dependencies and tools of the Node.js client, unless they match its lock file.
+install_node_client() {
+    local dir=crates/client-node
+    ! cmp -s $dir/package-lock.json $dir/node_modules/installed || return 0
+    has_nodejs || die "Node.js 26 or newer is required." "Install it, and run this script again."
+    say "Installing the packages of $dir"
+    npm --prefix $dir ci --loglevel error >&2
+    cp $dir/package-lock.json $dir/node_modules/installed
+}
+
 # The version of the workspace.
 version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml; }
 

@@ -86,14 +86,16 @@ install_nextest() {
 
 # The Node.js of most distributions is too old.
 install_nodejs() {
-    will_run redis http-api console object-storage || return 0
-    if has npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'; then
+    local users=(redis http-api console examples client-node client-node-faults object-storage
+        package clients)
+    will_run "${users[@]}" || return 0
+    if has_nodejs; then
         return
     elif has micromamba; then
         install_programs "$target/nodejs" nodejs=26
         PATH=$target/nodejs/bin:$PATH
     else
-        skip "needs Node.js 26 or newer, or micromamba" redis http-api console object-storage
+        skip "needs Node.js 26 or newer, or micromamba" "${users[@]}"
     fi
 }
 
