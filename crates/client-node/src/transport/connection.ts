@@ -5,7 +5,7 @@
 // closes it. Unlike `fetch`, undici sends a path as given.
 
 import type { SecureContext } from "node:tls";
-import { Client, type Dispatcher, errors } from "undici";
+import { buildConnector, Client, type Dispatcher, errors } from "undici";
 import type { Method } from "./request.ts";
 import type { RawResponse } from "./response.ts";
 
@@ -47,16 +47,18 @@ export class ExchangeError extends Error {
 export class Connection {
   readonly #http: Client;
   /** Closes a socket that is still connecting, which `Client.destroy` does not. */
-  readonly #closer = new AbortController();
+  #closer: AbortController | undefined;
 
   constructor(origin: string, secureContext: SecureContext | undefined) {
-    const connect = { signal: this.#closer.signal, ...(secureContext && { secureContext }) };
     this.#http = new Client(origin, {
-      connect,
-      allowH2: false,
+      connect: (target, callback) => {
+        // A socket never removes its listener, so a shared signal would retain all earlier ones.
+        this.#closer = new AbortController();
+        const options = { signal: this.#closer.signal, secureContext, allowH2: false, timeout: 0 };
+        buildConnector(options)(target, callback);
+      },
       maxHeaderSize: HEADER_BYTES_MAX,
-      // These timers have a resolution of one second, so `Exchange` has its own.
-      connectTimeout: 0,
+      // undici's timers have a resolution of one second, so `Exchange` has its own.
       headersTimeout: 0,
       bodyTimeout: 0,
     });
@@ -77,7 +79,7 @@ export class Connection {
   /** Fails the current request, and resolves once the socket is closed. It never rejects. */
   async close(): Promise<void> {
     const closed = this.#http.destroy();
-    this.#closer.abort();
+    this.#closer?.abort();
     await closed;
   }
 }
