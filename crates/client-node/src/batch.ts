@@ -101,6 +101,7 @@ export async function sendBatch(
 
 function encodeOperation(operation: BatchOperation): wire.BatchOperation {
   rules.checkOptions(operation, OPERATION);
+  rules.checkFields(operation.update ?? {});
   checkConditions(operation);
   const { op, bucket, key, value, json, ifAbsent, ifPresent, ...others } = operation;
   const renamed = Object.entries(others).map(([name, part]) => [snakeCase(name), part] as const);

@@ -222,7 +222,9 @@ export class CrdtMap extends CrdtHandle {
     options: CrdtUpdateOptions = {},
   ): Promise<UpdateResult> {
     rules.checkArgument("fields", fields, rules.RECORD);
-    return await this.location.change({ update: copyFields(fields) }, options);
+    rules.checkFields(fields);
+    // Each attempt encodes the fields again, and the caller may change them in the meantime.
+    return await this.location.change({ update: structuredClone(fields) }, options);
   }
 
   /** Removes one field, such as `visits_counter`, or several. */
@@ -285,17 +287,6 @@ export class Flag extends CrdtHandle {
     rules.checkArgument("isSet", isSet, rules.BOOLEAN);
     return await this.location.change(isSet, options);
   }
-}
-
-/** Each attempt encodes the fields again, and the caller may change them in the meantime. */
-function copyFields(fields: Readonly<Record<string, unknown>>): Record<string, unknown> {
-  for (const [name, operation] of Object.entries(fields)) {
-    // JSON would drop the field, and the update would seem to succeed.
-    if (operation === undefined) {
-      throw new TypeError(`field ${name} must not be undefined; omit it, or use remove`);
-    }
-  }
-  return structuredClone(fields);
 }
 
 function toList(items: string | Iterable<string>): string[] {

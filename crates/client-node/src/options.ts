@@ -133,11 +133,17 @@ export const NUMBER = ofType("a number", "number");
 export const QUORUM = ofType('a number or a name such as "all"', "number", "string");
 export const ARRAY: Rule = { expected: "an array", accepts: Array.isArray };
 
-/** An object literal. A `Map` has no properties, so it would count as empty. */
-export const RECORD: Rule = {
-  expected: "a plain object",
-  accepts: (value) => Object.prototype.toString.call(value) === "[object Object]",
-};
+/** An object literal. The entries of a `Map`, and inherited properties, would be ignored. */
+export const RECORD: Rule = { expected: "a plain object", accepts: isPlainObject };
+
+function isPlainObject(value: unknown): boolean {
+  if (typeof value !== "object" || value === null) {
+    return false;
+  }
+  // Test runners such as Jest have their own `Object.prototype`, so it is not compared.
+  const prototype: unknown = Object.getPrototypeOf(value);
+  return prototype === null || Object.getPrototypeOf(prototype) === null;
+}
 
 export const ABORT: Rules<AbortOptions> = {
   signal: optional({
@@ -200,6 +206,18 @@ export function checkOptions(options: object, rules: Record<string, Rule>): void
 export function checkArgument(name: string, value: unknown, rule: Rule): void {
   if (!rule.accepts(value)) {
     throw new TypeError(`${name} must be ${rule.expected}, not ${typeName(value)}`);
+  }
+}
+
+/** Rejects `undefined` in a map update. JSON would drop it, even if it is a counter's bound. */
+export function checkFields(fields: object): void {
+  for (const [name, part] of Object.entries(fields) as [string, unknown][]) {
+    if (part === undefined) {
+      throw new TypeError(`${name} must not be undefined; omit it`);
+    }
+    if (typeof part === "object" && part !== null) {
+      checkFields(part);
+    }
   }
 }
 

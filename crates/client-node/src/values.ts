@@ -213,6 +213,9 @@ export function encodeMeta(meta: Readonly<Record<string, string>>): string[] {
     if (typeof text !== "string") {
       throw new TypeError(`metadata '${name}' must be a string, not ${typeName(text)}`);
     }
+    if (!text.isWellFormed()) {
+      throw new TypeError(`metadata '${name}' has a lone surrogate, which UTF-8 cannot hold`);
+    }
     if (!HEADER_NAME.test(header) || NOT_IN_HEADER_VALUE.test(text)) {
       throw new TypeError(
         `invalid metadata '${name}': an HTTP header cannot hold its name or value; ` +

@@ -163,6 +163,20 @@ test("wrong arguments are explained", async () => {
   assert.deepEqual(node.requests, []);
 });
 
+test("an argument that would be dropped or altered is rejected", async (t) => {
+  const inherited = Object.create({ ifAbsent: true }) as object;
+  const unbounded = { stock_counter: { increment: -1, min: undefined } };
+  const cases: Record<string, () => Promise<unknown>> = {
+    "an inherited condition": () => bucket.put("k", "x", inherited),
+    "a lone surrogate in metadata": () => bucket.put("k", "x", { meta: { by: "\uD800" } }),
+    "an undefined bound of a field": () => bucket.map("k").update(unbounded),
+    "an undefined bound in a batch": () => operation({ op: "change", update: unbounded }),
+  };
+  for (const [name, call] of Object.entries(cases)) {
+    await t.test(name, async () => assert.equal(await sent(call), undefined));
+  }
+});
+
 test("a token or a password appears in no error", async () => {
   const isClean = (error: unknown) => !inspect(error, { depth: null }).includes("secret");
   const invalid: ClientOptions[] = [
