@@ -1,5 +1,6 @@
 // Listings, counts and prefix deletes, which take one request per page.
 
+import { AbortError } from "./errors.ts";
 import * as rules from "./options.ts";
 import { type BucketRoutes, rejectSession } from "./routes.ts";
 import type * as wire from "./wire.ts";
@@ -101,10 +102,16 @@ async function sumCounts(
   let total = 0;
   let after: string | undefined;
   do {
-    const response = await routes.sendToBucket(method, suffix, { ...parameters, after });
-    const page = response.json<wire.KeyCount>();
-    total += page.count;
-    after = page.next ?? undefined;
+    try {
+      const response = await routes.sendToBucket(method, suffix, { ...parameters, after });
+      const page = response.json<wire.KeyCount>();
+      total += page.count;
+      after = page.next ?? undefined;
+    } catch (error) {
+      // An abort describes the whole call, whose earlier pages have been deleted.
+      const hasDeleted = method === "POST" && total > 0;
+      throw hasDeleted && error instanceof AbortError ? new AbortError(error.cause, true) : error;
+    }
   } while (after !== undefined);
   return total;
 }

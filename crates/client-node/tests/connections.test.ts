@@ -9,6 +9,7 @@ import { AbortError, Client } from "../src/index.ts";
 import { NodeSelector } from "../src/transport/selector.ts";
 import {
   ABSENT,
+  found,
   type Handler,
   inOrder,
   problem,
@@ -95,6 +96,16 @@ test("an abort between retries keeps the unknown outcome, and leaks nothing", as
     });
     await client.close();
   });
+});
+
+test("an abort of a prefix delete does not deny the pages that were deleted", async () => {
+  await using node = await scriptedNode(inOrder(found({ count: 500, next: "k500" })));
+  await using client = connect(node.url);
+  const { signal } = new AbortController();
+  // An event would abort the first request. This takes effect only before the second one.
+  Object.defineProperty(signal, "aborted", { get: () => node.requests.length > 0 });
+  const deletion = client.bucket("b").deletePrefix("k", { signal });
+  await assert.rejects(deletion, { name: "AbortError", isOutcomeUnknown: true });
 });
 
 test("queued requests are sent in order, over at most 100 connections", async () => {
