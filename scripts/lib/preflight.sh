@@ -87,8 +87,9 @@ install_nextest() {
 # The Node.js of most distributions is too old.
 install_nodejs() {
     local users=(redis http-api console examples client-node client-node-faults object-storage
-        package clients)
-    will_run "${users[@]}" || return 0
+        clients)
+    # Without Node.js, `package` still builds what `install` and `kubernetes` need.
+    will_run "${users[@]}" package || return 0
     if has_nodejs; then
         return
     elif has micromamba; then
