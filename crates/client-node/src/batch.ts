@@ -87,7 +87,8 @@ export async function sendBatch(
     if (!document) {
       throw response.invalid("a result is missing");
     }
-    results.push(decodeEntry(key, document));
+    const isWritten = (op === "put" || op === "change") && !document.error;
+    results.push(decodeEntry(key, document, isWritten));
     if (document.error && document.error.type !== KEY_NOT_FOUND) {
       errors.set(index, problemError(document.error, op !== "get"));
     }

@@ -304,17 +304,17 @@ export class Bucket {
 
   /** A counter, in a bucket of kind `counter`. */
   counter(key: string): Counter {
-    return new Counter(new Location(this.#routes, key));
+    return new Counter(new Location(this.#routes, key, "counter"));
   }
 
   /** A set of strings, in a bucket of kind `set`. */
   set(key: string): CrdtSet {
-    return new CrdtSet(new Location(this.#routes, key));
+    return new CrdtSet(new Location(this.#routes, key, "set"));
   }
 
   /** A map, in a bucket of kind `map`. */
   map(key: string): CrdtMap {
-    return new CrdtMap(new Location(this.#routes, key));
+    return new CrdtMap(new Location(this.#routes, key, "map"));
   }
 
   /** Returns the bucket properties, or throws a `BucketNotFoundError`. */

@@ -48,8 +48,8 @@ function parseUrl(text: string): URL {
 }
 
 function checkToken(text: string): string {
-  // A token from a file usually ends with a newline.
-  const token = text.trim();
+  // A token from a file usually ends with a newline, and `token.header` holds a whole header.
+  const token = text.trim().replace(/^(Authorization: *)?Bearer +/i, "");
   if (!/^[ -~]*$/.test(token)) {
     throw new TypeError("invalid token: it has a control character or a non-ASCII character");
   }
@@ -84,7 +84,15 @@ function findDevConfig(): string | undefined {
 }
 
 function readUrls(file: string): string[] {
-  const text = readText(file);
+  let text: string;
+  try {
+    text = readText(file);
+  } catch (cause) {
+    const { code } = cause as NodeJS.ErrnoException;
+    throw new Error(`cannot read ${file} (${code}); set QUORATE_CONFIG to a client.toml`, {
+      cause,
+    });
+  }
   let urls: unknown;
   try {
     urls = parseToml(text)["urls"];

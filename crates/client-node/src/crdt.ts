@@ -7,7 +7,13 @@ import type { CrdtUpdateOptions, GetOptions, IncrementOptions } from "./options.
 import { type BucketRoutes, JSON_HEADERS } from "./routes.ts";
 import { timeUntil } from "./time.ts";
 import type { OperationAttempt } from "./transport/request.ts";
-import { type CrdtValue, decodeCrdt, decodeWrite, type WriteResult } from "./values.ts";
+import {
+  type CrdtKind,
+  type CrdtValue,
+  decodeCrdt,
+  decodeWrite,
+  type WriteResult,
+} from "./values.ts";
 
 /** The result of a set or map update. It has the new value of the whole key with `returnBody`. */
 export type UpdateResult = WriteResult & Partial<CrdtValue>;
@@ -25,32 +31,36 @@ export async function readCrdt(
   routes: BucketRoutes,
   key: string,
   options: GetOptions,
+  kind?: CrdtKind,
 ): Promise<CrdtValue | undefined> {
   rules.checkOptions(options, rules.GET);
-  return decodeCrdt(await routes.sendToKey("GET", "crdt", key, options));
+  return decodeCrdt(await routes.sendToKey("GET", "crdt", key, options), kind);
 }
 
 /** Where a CRDT is stored: in a whole key, or in a map field. */
 export class Location {
   readonly routes: BucketRoutes;
   readonly #key: string;
+  /** The kind of the whole key. */
+  readonly #kind: CrdtKind;
   /** The fields that lead to the value, from the outermost map. */
   readonly #fields: readonly string[];
 
-  constructor(routes: BucketRoutes, key: string, fields: readonly string[] = []) {
+  constructor(routes: BucketRoutes, key: string, kind: CrdtKind, fields: readonly string[] = []) {
     this.routes = routes;
     this.#key = key;
+    this.#kind = kind;
     this.#fields = fields;
   }
 
   field(name: string, type: string): Location {
     rules.checkArgument("field name", name, rules.STRING);
-    return new Location(this.routes, this.#key, [...this.#fields, `${name}_${type}`]);
+    return new Location(this.routes, this.#key, this.#kind, [...this.#fields, `${name}_${type}`]);
   }
 
   /** Returns the value, or `undefined` if it is absent. */
   async read(options: GetOptions): Promise<unknown> {
-    const crdt = await readCrdt(this.routes, this.#key, options);
+    const crdt = await readCrdt(this.routes, this.#key, options, this.#kind);
     return this.select(crdt?.value);
   }
 
@@ -94,7 +104,7 @@ export class Location {
   async delete(options: CrdtUpdateOptions): Promise<WriteResult> {
     const field = this.#fields.at(-1);
     if (field !== undefined) {
-      const parent = new Location(this.routes, this.#key, this.#fields.slice(0, -1));
+      const parent = new Location(this.routes, this.#key, this.#kind, this.#fields.slice(0, -1));
       return await parent.change({ remove: [field] }, options);
     }
     rules.checkOptions(options, rules.CONDITIONAL);

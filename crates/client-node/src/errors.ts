@@ -6,6 +6,9 @@ import type { Problem } from "./wire.ts";
 /** How a node's only 503 without a problem document begins, in all releases. */
 const TOO_MANY_CONNECTIONS = "too many connections to this node";
 
+/** How a node's rejection of a request without a token begins. */
+const TOKEN_MISSING = "authentication required;";
+
 /** What an error says about its request. */
 interface Outcome {
   isOutcomeUnknown?: boolean;
@@ -41,12 +44,12 @@ export class ProblemError extends QuorateError {
   readonly document: Problem;
 
   constructor(document: Problem, isWrite: boolean) {
-    const { status, type, title, detail } = document;
+    const { status, type, detail } = document;
     // A proxy between client and node may send these statuses without a problem document.
     // Some proxies also send 503 if the connection to the node breaks after the request.
     const isFromNode = type !== "" || detail.startsWith(TOO_MANY_CONNECTIONS);
     const isAmbiguous = [500, 502, 504].includes(status) || (status === 503 && !isFromNode);
-    super(`${title}: ${detail}`, {
+    super(describeProblem(document), {
       isOutcomeUnknown: document.may_have_written ?? (isWrite && isAmbiguous),
       isRetryable: [429, 502, 503, 504].includes(status),
       isTimeout: document.timed_out ?? [408, 504].includes(status),
@@ -55,6 +58,17 @@ export class ProblemError extends QuorateError {
     this.kind = type.slice(type.lastIndexOf(":") + 1);
     this.document = document;
   }
+}
+
+function describeProblem({ title, detail }: Problem): string {
+  if (detail.startsWith(TOKEN_MISSING)) {
+    return (
+      `${title}: no token was sent; pass the option 'token', ` +
+      "such as the content of client/token.header beside client.toml"
+    );
+  }
+  const repeatsTitle = detail.toLowerCase().startsWith(title.toLowerCase());
+  return repeatsTitle ? title + detail.slice(title.length) : `${title}: ${detail}`;
 }
 
 /** A write condition failed, or an increment would violate its bound. */

@@ -110,6 +110,8 @@ export interface Rule {
   /** Describes the valid values, for errors. */
   expected: string;
   accepts(value: unknown): boolean;
+  /** Describes an invalid value, if its type does not explain the error. */
+  describe?(value: unknown): string | undefined;
 }
 
 /** The rules for exactly the members of an options type. */
@@ -128,10 +130,16 @@ export function optional(rule: Rule): Rule {
 export const STRING = ofType("a string", "string");
 export const BOOLEAN = ofType("a boolean", "boolean");
 export const INTEGER = ofType("a number or a bigint", "number", "bigint");
-export const DURATION = ofType('a duration such as "250ms" or "30m"', "string");
 export const NUMBER = ofType("a number", "number");
 export const QUORUM = ofType('a number or a name such as "all"', "number", "string");
 export const ARRAY: Rule = { expected: "an array", accepts: Array.isArray };
+
+/** Nodes check the syntax of a TTL, but would read a string without a unit as seconds. */
+export const DURATION: Rule = {
+  expected: 'a duration such as "250ms" or "30m"',
+  accepts: (value) => typeof value === "string" && /[a-z]/i.test(value),
+  describe: (value) => (typeof value === "string" ? "a string without a unit" : undefined),
+};
 
 /** An object literal. The entries of a `Map`, and inherited properties, would be ignored. */
 export const RECORD: Rule = { expected: "a plain object", accepts: isPlainObject };
@@ -205,7 +213,8 @@ export function checkOptions(options: object, rules: Record<string, Rule>): void
 /** Rejects an argument of the wrong type. The error omits the value, which may be a secret. */
 export function checkArgument(name: string, value: unknown, rule: Rule): void {
   if (!rule.accepts(value)) {
-    throw new TypeError(`${name} must be ${rule.expected}, not ${typeName(value)}`);
+    const actual = rule.describe?.(value) ?? typeName(value);
+    throw new TypeError(`${name} must be ${rule.expected}, not ${actual}`);
   }
 }
 

@@ -101,7 +101,7 @@ export class Update<T> {
   async #applyMerge(entry: Entry): Promise<{ merged: T; content: Content }> {
     try {
       const siblings = entry.siblings.map((value) => decodeJson<T>(this.#key, value));
-      const merged = await this.#merge(siblings);
+      const merged = await callMerge(this.#merge, siblings);
       if (merged === undefined) {
         throw new TypeError(
           `merge function returned undefined: '${this.#key}' was not updated; ` +
@@ -164,4 +164,28 @@ export class Update<T> {
     }
     return first ? { ...options, ifMatch: first.dot } : { ...options, ifAbsent: true };
   }
+}
+
+/** Calls `merge`, and throws if it visibly mistakes the array of siblings for the value. */
+async function callMerge<T>(merge: Merge<T>, siblings: T[]): Promise<T> {
+  const [first] = siblings;
+  // Arithmetic and `+` call `valueOf`. Conversions to a string, as for a log, do not.
+  Object.defineProperty(siblings, "valueOf", { value: rejectMisuse });
+  const merged = await merge(siblings);
+  // `{ ...siblings }` puts the first sibling itself into the field "0".
+  if (isObject(first) && isObject(merged) && !Array.isArray(merged) && merged["0"] === first) {
+    rejectMisuse();
+  }
+  return merged;
+}
+
+function isObject(value: unknown): value is Record<string, unknown> {
+  return typeof value === "object" && value !== null;
+}
+
+function rejectMisuse(): never {
+  throw new TypeError(
+    "merge function misused its argument: it is an array of siblings, not the value; " +
+      "combine them, as in (counts) => Math.max(0, ...counts) + 1",
+  );
 }

@@ -38,6 +38,8 @@ export interface PutResult extends WriteResult {
   context: string;
 }
 
+export type CrdtKind = "counter" | "set" | "map";
+
 /** A counter, set or map, with its context. */
 export interface CrdtValue {
   value: unknown;
@@ -91,12 +93,13 @@ export class Entry {
   readonly expires: Date | undefined;
   /** The fencing token of a write in a batch, if its bucket is linearizable. */
   readonly fencingToken: bigint | undefined;
+  readonly #isWritten: boolean;
 
   constructor(
     key: string,
     siblings: readonly Value[] = [],
     context = NO_CONTEXT,
-    others?: Pick<Entry, "crdt" | "expires" | "fencingToken">,
+    others?: Pick<Entry, "crdt" | "expires" | "fencingToken"> & { isWritten: boolean },
   ) {
     this.key = key;
     this.siblings = siblings;
@@ -104,11 +107,16 @@ export class Entry {
     this.crdt = others?.crdt;
     this.expires = others?.expires;
     this.fencingToken = others?.fencingToken;
+    this.#isWritten = others?.isWritten ?? false;
   }
 
-  /** Whether the key has a value. */
+  /**
+   * Whether the key has a value.
+   *
+   * In a batch, it is true for each successful put or change, even one that empties a set or map.
+   */
   get exists(): boolean {
-    return this.siblings.length > 0 || this.crdt !== undefined;
+    return this.#isWritten || this.siblings.length > 0 || this.crdt !== undefined;
   }
 
   /**
@@ -255,12 +263,17 @@ function decodeDot(etag: string): string {
 }
 
 /** Decodes a batch result, a range item, a watch event or the siblings of a get. */
-export function decodeEntry(key: string, document: Omit<wire.BatchResult, "status">): Entry {
+export function decodeEntry(
+  key: string,
+  document: Omit<wire.BatchResult, "status">,
+  isWritten = false,
+): Entry {
   const token = document.fencing_token;
   return new Entry(key, document.siblings?.map(decodeSibling), document.context, {
     crdt: decodeCrdtContent(document.type, document.value),
     expires: decodeTime(document.expires),
     fencingToken: token === undefined ? undefined : BigInt(token),
+    isWritten,
   });
 }
 
@@ -275,12 +288,15 @@ function decodeSibling(sibling: wire.Sibling): Value {
   });
 }
 
-/** Decodes the CRDT value in a response, if it has one. */
-export function decodeCrdt(response: Response): CrdtValue | undefined {
+/** Decodes the CRDT value in a response, if it has one. It must be of `kind`, if given. */
+export function decodeCrdt(response: Response, kind?: CrdtKind): CrdtValue | undefined {
   if (response.status !== 200) {
     return undefined;
   }
   const { type, value, context, expires } = response.json<wire.Bodies["TypedValue"]>();
+  if (kind !== undefined && type !== kind) {
+    throw new TypeError(`wrong bucket kind: the key is in a ${type} bucket, not a ${kind} bucket`);
+  }
   return { value: decodeCrdtContent(type, value), context, expires: decodeTime(expires) };
 }
 

@@ -49,6 +49,22 @@ test("counters stay exact beyond 64 bits, which concurrent increments can exceed
   assert.deepEqual(await bucket.map("k").get(), { ...fields, a_map: { n_counter: 2n ** 64n } });
 });
 
+test("a read of the wrong kind is rejected", async () => {
+  const key = newKey();
+  await counters.counter(key).add(3);
+  await maps.map(key).counter("n").add(3);
+  const cases = [
+    [counters.map(key), "counter", "map"],
+    [counters.set(key), "counter", "set"],
+    [counters.map(key).counter("n"), "counter", "map"],
+    [maps.counter(key), "map", "counter"],
+  ] as const;
+  for (const [handle, actual, expected] of cases) {
+    const message = `wrong bucket kind: the key is in a ${actual} bucket, not a ${expected} bucket`;
+    await assert.rejects(handle.get(), { name: "TypeError", message });
+  }
+});
+
 test("an increment with an id counts once", async () => {
   const counter = counters.counter(newKey());
   await counter.add(5, { opId: "message 1" });

@@ -35,6 +35,14 @@ test("a dev cluster that has stopped or crashed is not found", async () => {
   }
 });
 
+test("an unreadable QUORATE_CONFIG is named", async () => {
+  await using directory = await mkdtempDisposable(join(tmpdir(), "quorate-config-"));
+  for (const path of [directory.path, join(directory.path, "missing.toml")]) {
+    process.env["QUORATE_CONFIG"] = path;
+    assert.throws(() => new Client(), /cannot read .*; set QUORATE_CONFIG to a client.toml/);
+  }
+});
+
 test("invalid files are named but not quoted", async () => {
   await using directory = await mkdtempDisposable(join(tmpdir(), "quorate-config-"));
   const config = join(directory.path, "client.toml");
@@ -78,6 +86,8 @@ test("a client verifies the node, and sends the first token only to its own URLs
     await using anonymous = new Client({ ...options, ...other });
     await assert.rejects(anonymous.buckets(), { status: 401 });
   }
+  await using withoutToken = new Client({ ...options, urls });
+  await assert.rejects(withoutToken.buckets(), /pass the option 'token'.*token\.header/);
   const untrusted = new Client({ timeout: "300ms" }).bucket("b").delete("ada");
   await assert.rejects(untrusted, { name: "NoResponseError", isOutcomeUnknown: false });
 });

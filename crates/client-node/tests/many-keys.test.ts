@@ -71,6 +71,19 @@ test("a batch has a result for each operation", async () => {
   assert.equal(await bucket.getJson(key), 2);
 });
 
+test("a key exists after a put or a change in a batch", async () => {
+  const counters = await client.bucket("counters").ensure({ kind: "counter" });
+  const results = await client.batch([
+    { op: "put", bucket: bucket.name, key: newKey(), value: "x" },
+    { op: "change", bucket: counters.name, key: newKey(), increment: 1 },
+    { op: "delete", bucket: bucket.name, key: newKey() },
+  ]);
+  assert.deepEqual(
+    results.map(({ exists }) => exists),
+    [true, true, false],
+  );
+});
+
 test("a batch reports the operations that failed", async () => {
   const key = newKey();
   const failing: BatchOperation = { op: "put", bucket: bucket.name, key, json: 1, ifPresent: true };
@@ -81,6 +94,7 @@ test("a batch reports the operations that failed", async () => {
     assert.deepEqual([...error.errors.keys()], [1]);
     assert.ok(error.errors.get(1) instanceof ConditionError);
     assert.notEqual(error.results[0]?.context, "none");
+    assert.equal(error.results[1]?.exists, false);
     // The batch has changed something.
     return error.isOutcomeUnknown && !error.isRetryable;
   });

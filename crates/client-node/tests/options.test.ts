@@ -163,6 +163,30 @@ test("wrong arguments are explained", async () => {
   assert.deepEqual(node.requests, []);
 });
 
+test("a TTL needs a unit", async () => {
+  const calls: ((ttl: string) => Promise<unknown>)[] = [
+    (ttl) => bucket.put("k", "x", { ttl }),
+    (ttlIfNew) => bucket.counter("k").incr({ ttlIfNew }),
+    (touch) => bucket.get("k", { touch }),
+    (ttl) => bucket.expire("k", ttl),
+    (ttl) => bucket.ensure({ ttl }),
+    (ttl) => operation({ ttl }),
+  ];
+  for (const call of calls) {
+    await assert.rejects(call("60"), /must be a duration .* not a string without a unit/);
+    await call("1.5 days");
+    await call("none");
+  }
+});
+
+test("a token may be a whole header", async () => {
+  for (const token of ["abc", "Bearer abc", "Authorization: Bearer abc\n"]) {
+    await using authorized = new Client({ urls: [node.url], token, timeout: "1m" });
+    await authorized.buckets();
+    assert.equal(node.requests.at(-1)?.headers.authorization, "Bearer abc");
+  }
+});
+
 test("an argument that would be dropped or altered is rejected", async (t) => {
   const inherited = Object.create({ ifAbsent: true }) as object;
   const unbounded = { stock_counter: { increment: -1, min: undefined } };

@@ -66,6 +66,38 @@ test("an update stores nothing without a valid result", async () => {
   assert.equal(await bucket.getJson(key), 1);
 });
 
+test("an update rejects a function that mistakes the siblings for the value", async (t) => {
+  const cases: [string, unknown, (siblings: unknown[]) => unknown][] = [
+    ["a spread", { a: 1 }, (object) => Object.assign({ b: 2 }, object)],
+    ["a sum", 1, (number) => (number as unknown as number) + 1],
+  ];
+  for (const [name, value, merge] of cases) {
+    await t.test(name, async () => {
+      const key = newKey();
+      await bucket.putJson(key, value);
+      const expected = { name: "TypeError", message: /an array of siblings, not the value/ };
+      await assert.rejects(bucket.updateJson(key, merge), expected);
+      assert.deepEqual(await bucket.getJson(key), value);
+    });
+  }
+});
+
+test("an update may print, copy and store its siblings", async () => {
+  const key = newKey();
+  const merges: ((siblings: unknown[]) => unknown)[] = [
+    (siblings) => siblings,
+    (siblings) => structuredClone(siblings),
+    (siblings) => String(siblings),
+    ([first]) => ({ ...(first as object), b: 2 }),
+  ];
+  const value = { 0: { a: 1 } };
+  for (const merge of merges) {
+    await bucket.putJson(key, value);
+    await bucket.updateJson(key, merge);
+    assert.deepEqual(await bucket.getJson(key), merge([value]));
+  }
+});
+
 test("a retry takes a reservation, and ends it if it stores nothing", async () => {
   const weakened = found(1, { etag: 'W/"a:1;z"' });
   await using node = await scriptedNode(inOrder(weakened, CONFLICT, found(1), CONFLICT));

@@ -185,3 +185,9 @@ test("buckets are created, changed and dropped", async () => {
   await assert.rejects(dropped.properties(), { name: "BucketNotFoundError" });
   await assert.rejects(dropped.get("k"), { name: "BucketNotFoundError" });
 });
+
+test("an error does not repeat its title", async () => {
+  await assert.rejects(client.bucket(newKey()).properties(), {
+    message: /^Bucket not found(?!.*bucket not found)/,
+  });
+});
