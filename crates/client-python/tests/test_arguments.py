@@ -49,7 +49,7 @@ CALLS: dict[str, Call] = {
     "batch": lambda c, **o: c.batch([], **o),
     "operation": lambda c, **o: c.batch([{"op": "put", "bucket": "b", "key": "k", **o}]),
     "counter.get": lambda c, **o: c.bucket("b").counter("k").get(**o),
-    "map.get": lambda c, **o: c.bucket("b").map("k").get(**o),
+    "map.get": lambda c, **o: c.bucket("b").map("m").get(**o),
     "persist": lambda c, **o: c.bucket("b").persist("k", **o),
     "counter.add": lambda c, **o: c.bucket("b").counter("k").add(5, **o),
     "counter.incr": lambda c, **o: c.bucket("b").counter("k").incr(**o),
@@ -78,6 +78,8 @@ class Recorder:
             del body["op_id"]
         self._sent.append((params, headers, body, is_long))
         document: dict[str, Any] = {"type": "counter", "value": 1, "context": "c", "next": None}
+        if request.url.path.endswith("/crdt/m"):
+            document |= {"type": "map", "value": {}}
         document |= {"results": [], "keys": [], "items": [], "created": False}
         return reply(200, json=document, headers={"quorate-context": "c", "etag": '"a:1"'})
 

@@ -388,6 +388,32 @@ def test_a_range_has_counters_sets_and_maps(client: Client, key: str) -> None:
     assert [entry.json() for entry in counters.range(f"{key}/")] == [3]
 
 
+def test_a_read_of_the_wrong_kind_is_rejected(client: Client, key: str) -> None:
+    counters = client.bucket(f"{BUCKET}-counters").ensure(kind="counter")
+    maps = client.bucket(f"{BUCKET}-maps").ensure(kind="map")
+    counters.counter(key).add(3)
+    maps.map(key).counter("n").add(3)
+    for read in (counters.map(key).get, counters.map(key).flag("f").get, maps.set(key).get):
+        with pytest.raises(TypeError, match="wrong bucket kind"):
+            read()
+
+
+def test_a_key_exists_after_a_put_or_a_change_in_a_batch(client: Client, key: str) -> None:
+    counters = client.bucket(f"{BUCKET}-counters").ensure(kind="counter")
+    operations: list[BatchOperation] = [
+        {"op": "put", "bucket": BUCKET, "key": key, "value": "x"},
+        {"op": "change", "bucket": counters.name, "key": key, "increment": 1},
+        {"op": "delete", "bucket": BUCKET, "key": f"{key}1"},
+    ]
+    assert [bool(result) for result in client.batch(operations)] == [True, True, False]
+
+
+def test_an_error_does_not_repeat_its_title(client: Client, key: str) -> None:
+    with pytest.raises(BucketNotFoundError) as raised:
+        client.bucket(key).properties()
+    assert str(raised.value).lower().count("bucket not found") == 1
+
+
 def test_counters_sets_and_maps_have_conditions(client: Client, key: str) -> None:
     bucket = client.bucket(f"{BUCKET}-sets").ensure(kind="set")
     tags = bucket.set(key)

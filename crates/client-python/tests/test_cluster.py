@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 
 import pytest
-from quorate_client import Client, _cluster
+from quorate_client import Client, ProblemError, _cluster, _sending
 
 
 def test_the_running_dev_cluster_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,3 +48,28 @@ def test_an_invalid_token_file_is_named_but_not_quoted(
         Client()
     assert "quorate-access" not in str(error.value)
     Client(token="another")
+
+
+def test_an_unreadable_configuration_names_the_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for path in (tmp_path, tmp_path / "missing.toml"):
+        monkeypatch.setenv("QUORATE_CONFIG", str(path))
+        with pytest.raises(ValueError, match="set QUORATE_CONFIG to a client.toml"):
+            Client()
+
+
+def test_a_token_may_be_a_whole_header() -> None:
+    for token in ("abc", "Bearer abc", "Authorization: Bearer abc\n"):
+        assert _sending._authorization(token) == {"Authorization": "Bearer abc"}
+
+
+def test_a_missing_token_is_explained() -> None:
+    document = {
+        "type": "urn:quorate:problem:unauthenticated",
+        "title": "Authentication required",
+        "detail": "authentication required; send 'Authorization: Bearer TOKEN'.",
+        "status": 401,
+    }
+    message = str(ProblemError(document, is_write=False))
+    assert "token=" in message and "token.header" in message

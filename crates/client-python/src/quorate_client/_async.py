@@ -167,7 +167,8 @@ class BaseClient:
         documents = (await self._sender.send(request)).json()["results"]
         results, errors = [], {}
         for index, (op, document) in enumerate(zip(ops, documents)):
-            results.append(_values.decode_entry(op["key"], document))
+            is_written = op["op"] in ("put", "change") and "error" not in document
+            results.append(_values.decode_entry(op["key"], document, is_written))
             if "error" in document:
                 error = problem(document["error"], is_write=op["op"] != "get")
                 if error.kind != "key-not-found":
@@ -663,6 +664,9 @@ class AsyncBucket:
 class AsyncCrdtHandle:
     """A handle to a CRDT: a whole key or a map field."""
 
+    _kind = "map"
+    """The bucket kind, unless this is a map field."""
+
     def __init__(self, bucket: AsyncBucket, key: str, fields: tuple[str, ...] = ()) -> None:
         self._bucket = bucket
         self._key = key
@@ -686,7 +690,9 @@ class AsyncCrdtHandle:
 
     async def _read(self, options: GetOptions) -> Any:
         """The value, or `None` if it is absent."""
-        return self._select(await self._bucket.get_crdt(self._key, **options))
+        check_options(options, GetOptions)
+        response = await self._bucket._send("GET", "crdt", self._key, options)
+        return self._select(_values.parse_crdt(response, "map" if self._fields else self._kind))
 
     def _select(self, crdt: CrdtValue | UpdateResult | None) -> Any:
         """Extracts this handle's field from the value of the whole key."""
@@ -716,6 +722,8 @@ class AsyncCrdtHandle:
 
 class AsyncCounter(AsyncCrdtHandle):
     """A counter CRDT. Concurrent increments are all counted."""
+
+    _kind = "counter"
 
     async def get(self, **options: Unpack[GetOptions]) -> int:
         """Reads the counter. Returns 0 if it does not exist."""
@@ -760,6 +768,8 @@ class AsyncCounter(AsyncCrdtHandle):
 
 class AsyncSet(AsyncCrdtHandle):
     """An add-wins set of strings."""
+
+    _kind = "set"
 
     async def get(self, **options: Unpack[GetOptions]) -> set[str]:
         """Reads the elements."""

@@ -55,7 +55,12 @@ def find() -> Cluster:
             "no cluster configured; pass a node URL, set QUORATE_CONFIG to a client.toml, "
             "or start `quorate dev`"
         )
-    config = tomllib.loads(_read_text(Path(file)))
+    try:
+        config = tomllib.loads(_read_text(Path(file)))
+    except OSError as error:
+        raise ValueError(
+            f"cannot read {file} ({error.strerror}); set QUORATE_CONFIG to a client.toml"
+        ) from error
     urls: list[str] = config.get("urls", [])
     if not urls:
         raise ValueError(f'{file} has no URLs; add a line such as urls = ["http://node-1:8080"]')

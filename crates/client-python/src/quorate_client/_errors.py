@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
 # How a node's only 503 without a problem document begins, in all releases.
 TOO_MANY_CONNECTIONS = "too many connections to this node"
+# How a node's rejection of a request without a token begins.
+TOKEN_MISSING = "authentication required;"
 
 
 class QuorateError(Exception):
@@ -29,7 +31,7 @@ class ProblemError(QuorateError):
     """An error response from a node: the request was rejected, or its outcome is unknown."""
 
     def __init__(self, document: Mapping[str, Any], is_write: bool) -> None:
-        super().__init__(f"{document['title']}: {document['detail']}")
+        super().__init__(_describe(document["title"], document["detail"]))
         self.status: int = document["status"]
         self.kind: str = document["type"].rpartition(":")[2]
         """The kind of problem, such as `quorum-timeout`. The HTTP reference lists all kinds."""
@@ -43,6 +45,17 @@ class ProblemError(QuorateError):
         self.is_outcome_unknown = document.get("may_have_written", is_unknown)
         self.is_retryable = self.status in (429, 502, 503, 504)
         self.is_timeout = document.get("timed_out", self.status in (408, 504))
+
+
+def _describe(title: str, detail: str) -> str:
+    if detail.startswith(TOKEN_MISSING):
+        return (
+            f"{title}: no token was sent; pass token=, "
+            "such as the content of client/token.header beside client.toml"
+        )
+    if detail.lower().startswith(title.lower()):
+        return title + detail[len(title) :]
+    return f"{title}: {detail}"
 
 
 class ConditionError(ProblemError):

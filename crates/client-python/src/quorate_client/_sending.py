@@ -278,8 +278,8 @@ def _validate_url(url: str) -> str:
 
 def _authorization(token: str | None) -> dict[str, str]:
     """The header for a token. Validates it, without quoting it in the error."""
-    # A token from a file usually ends with a newline.
-    token = (token or "").strip()
+    # A token from a file usually ends with a newline, and `token.header` holds a whole header.
+    token = re.sub(r"(?i)^(Authorization: *)?Bearer +", "", (token or "").strip())
     if not re.fullmatch(r"[ -~]*", token):
         raise ValueError("invalid token: it has a control character or a non-ASCII character")
     return {"Authorization": f"Bearer {token}"} if token else {}

@@ -6,7 +6,7 @@ import base64
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -59,9 +59,11 @@ class Entry:
     """When the counter, set or map expires. Each of the `siblings` has its own time."""
     fencing_token: int | None = None
     """The fencing token of a write in a batch, if its bucket is linearizable."""
+    _is_written: bool = field(default=False, repr=False)
+    """Whether this is the result of a successful put or change in a batch."""
 
     def __bool__(self) -> bool:
-        return bool(self.siblings) or self.crdt is not None
+        return self._is_written or bool(self.siblings) or self.crdt is not None
 
     def one(self) -> Value | None:
         """Returns the only value, or `None` if the key does not exist or is a CRDT.
@@ -215,7 +217,7 @@ def absent(key: str) -> Entry:
     return Entry(key, [], "none")
 
 
-def decode_entry(key: str, document: Mapping[str, Any]) -> Entry:
+def decode_entry(key: str, document: Mapping[str, Any], is_written: bool = False) -> Entry:
     """Decodes an entry from a batch result, a range item or a watch event."""
     values = [
         Value(
@@ -229,7 +231,8 @@ def decode_entry(key: str, document: Mapping[str, Any]) -> Entry:
     ]
     expires = _time(document.get("expires"))
     token = document.get("fencing_token")
-    return Entry(key, values, document.get("context"), document.get("value"), expires, token)
+    context = document.get("context")
+    return Entry(key, values, context, document.get("value"), expires, token, is_written)
 
 
 def _data(sibling: Mapping[str, Any]) -> bytes:
@@ -237,12 +240,16 @@ def _data(sibling: Mapping[str, Any]) -> bytes:
     return base64.b64decode(sibling["value_base64"]) if text is None else text.encode()
 
 
-def parse_crdt(response: Response) -> CrdtValue | None:
-    """Parses the CRDT value in a response, if there is one."""
+def parse_crdt(response: Response, kind: str | None = None) -> CrdtValue | None:
+    """Parses the CRDT value in a response, if there is one. It must be of `kind`, if given."""
     # A problem document says that the key is absent. It has no value.
     document = response.json() if response.content else {}
     if "value" not in document:
         return None
+    if kind and document["type"] != kind:
+        raise TypeError(
+            f"wrong bucket kind: the key is in a {document['type']} bucket, not a {kind} bucket"
+        )
     return CrdtValue(document["value"], document["context"], _time(document.get("expires")))
 
 
