@@ -2,6 +2,9 @@
 
 use std::env;
 
+// Cargo.toml says why this is a dependency.
+use syn as _;
+
 const SOURCE: &str = "src/cpu_check.c";
 
 fn main() {

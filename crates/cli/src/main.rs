@@ -3,6 +3,9 @@
 //! Each command is a file under `commands`. Results go to standard output, in the format that `-o`
 //! selects. All other messages go to standard error. [`Failure`] defines the exit codes.
 
+// Cargo.toml says why these are dependencies.
+use {axum as _, crossbeam_utils as _, indexmap as _, num_bigint as _, once_cell as _};
+
 mod applicability;
 mod cluster;
 mod commands;
