@@ -26,9 +26,6 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
-        with:
-          # The step `lint` needs the list of files in release 0.3.0.
-          fetch-depth: 0
       - uses: ./.github/actions/prepare
       # A test mounts a small volume in a user namespace.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

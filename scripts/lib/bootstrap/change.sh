@@ -122,7 +122,6 @@ retire() {
     for node in ${nodes_of[$1]}; do
         wait_for 10 "$node is revoked" "Repeat the command." probe_revocation "$node"
         keys+=("$node/node.key")
-        record "machine-$node" "$1"
     done
     on "$lead" rm -f "${keys[@]}" || note "$1: delete ${keys[*]} from its host manually"
     rm -f "${keys[@]/#/"$dir/"}"

@@ -109,7 +109,7 @@ group_nodes() {
     machines=() leads=() member_leads=() machine_of=() nodes_of=() lead_of=()
     for node in "${all[@]}"; do
         machine=${config[$node]%.toml}
-        [ "$machine" != - ] || machine=$(recorded "machine-$node")
+        [ "$machine" != - ] || machine=$(removed_machine_of "$node")
         machine=${machine:-$node}
         machine_of[$node]=$machine
         if [ -z "${nodes_of[$machine]:-}" ]; then

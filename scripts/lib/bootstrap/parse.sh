@@ -16,3 +16,10 @@ is_departing() {
     progress=$("$quorate" cluster progress "${client[@]}" -o json 2>/dev/null) || return 1
     [[ ! $progress =~ \"name\":\"($names)\",\"machine\":\"[^\"]*\",\"role\":\"(normal|joining)\" ]]
 }
+
+# removed_machine_of NODE: prints the name of the removed machine that had this node, if any.
+removed_machine_of() {
+    local files
+    files=$(grep -lsF "[nodes.$1]" "$dir"/*.toml.removed) || return 0
+    basename "${files%%$'\n'*}" .toml.removed
+}

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
+use quorate_report::LayoutStage;
 use quorate_ring::{LayoutSpec, MAX_NODES, MAX_PARTITIONS};
 use quorate_server::config::read_settings;
 use quorate_server::{Membership, NodeConfig};
@@ -157,7 +158,9 @@ fn data_dir(config: &Path, node: &str) -> Result<String, Failure> {
 
 async fn check_progress(cluster: &ClusterArgs, layout: u64) -> Result<(), Failure> {
     let progress = read_progress(&cluster.connect().await?).await?;
-    if is_finished(&progress, layout) {
+    // Do not wait for keyspace purges. One may need a dead node that the script is about to remove.
+    let is_done = progress.version >= layout && matches!(progress.stage, LayoutStage::Done);
+    if is_done || is_finished(&progress, layout) {
         return Ok(());
     }
     let summary = progress.describe();

@@ -1,12 +1,14 @@
 //! The options of `quorate bench` and their value parsers.
 
-use std::fs;
+use std::ffi::OsStr;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
+use clap::builder::TypedValueParser;
+use clap::error::ErrorKind;
 use quorate_protocol::VALUE_BYTES_MAX;
 use url::Url;
 
@@ -181,7 +183,7 @@ pub(crate) struct BenchArgs {
         long = "url",
         value_name = "URL,…",
         value_delimiter = ',',
-        value_parser = parse_url,
+        value_parser = UrlParser,
         help_heading = "HTTP and Redis"
     )]
     pub(super) urls: Vec<Url>,
@@ -268,7 +270,7 @@ impl BenchArgs {
         } else if self.write_kind() == WriteKind::Increment && !self.mix.is_put_only() {
             "--write increment requires --mix put"
         } else if !self.is_custom_request_valid() {
-            "invalid request: expected METHOD PATH and optionally a JSON body"
+            "invalid request: expected METHOD (not HEAD), PATH and optionally a JSON body"
         } else {
             return Ok(());
         };
@@ -278,7 +280,9 @@ impl BenchArgs {
     fn is_custom_request_valid(&self) -> bool {
         match (self.protocol(), &self.custom_request[..]) {
             (_, []) | (Protocol::Redis, _) => true,
-            (Protocol::Http, [_, path] | [_, path, _]) => path.starts_with('/'),
+            (Protocol::Http, [method, path] | [method, path, _]) => {
+                method != "HEAD" && path.starts_with('/')
+            }
             _ => false,
         }
     }
@@ -299,7 +303,7 @@ impl BenchArgs {
         let Some(path) = &self.token_file else {
             return Ok(None);
         };
-        let text = fs::read_to_string(path)
+        let text = quorate_protocol::read_text(path)
             .map_err(|error| Failure::io(format_args!("read {}", path.display()), &error))?;
         match text.split_whitespace().next_back() {
             Some(token) => Ok(Some(token.to_owned())),
@@ -418,6 +422,26 @@ impl FromStr for OperationMix {
     }
 }
 
+/// Unlike a function, this parser does not make clap repeat the value, which may have a password.
+#[derive(Clone)]
+struct UrlParser;
+
+impl TypedValueParser for UrlParser {
+    type Value = Url;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        _: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Url, clap::Error> {
+        parse_url(&value.to_string_lossy()).map_err(|reason| {
+            let message = format!("invalid --url: {reason}");
+            command.clone().error(ErrorKind::ValueValidation, message)
+        })
+    }
+}
+
 /// Parses a server's URL. Only Redis has a path, which is the database number.
 fn parse_url(text: &str) -> Result<Url, &'static str> {
     const EXPECTED: &str = "expected http[s]://HOST:PORT or redis[s]://HOST:PORT/DATABASE";
@@ -476,6 +500,18 @@ mod tests {
             assert!(parse_rate(invalid).is_err(), "{invalid}");
         }
         assert!(parse_seconds("1e15").is_err());
+    }
+
+    #[test]
+    fn url_errors_do_not_repeat_a_password() {
+        for url in ["redis://:secret@h", "redis://:secret/@h"] {
+            let parsed = UrlParser.parse_ref(&clap::Command::new("bench"), None, url.as_ref());
+            let error = parsed.unwrap_err().to_string();
+            assert!(
+                error.contains("--url") && !error.contains("secret"),
+                "{error}"
+            );
+        }
     }
 
     #[test]
