@@ -10,7 +10,6 @@
 #   binary, ssh, remote-dir  QUORATE_BINARY, QUORATE_SSH and REMOTE_DIR
 #   login-HOST               the ssh destination of a host
 #   unfounded                exists until a new cluster on other hosts is founded
-#   machine-NODE             the machine of a removed node
 #   rollout                  a node of each machine that an unfinished --restart has touched
 #   growth                   the checksums of the hosts' configurations during a --grow
 
