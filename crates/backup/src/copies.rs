@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use object_store::memory::InMemory;
-use quorate_client::internal::{self, InProcessTransport};
+use quorate_client::internal::InProcessTransport;
 use quorate_client::{Client, Quorum};
 use quorate_protocol::{CLUSTER_BUCKET, Header, Rejection, Request, Response};
 use quorate_ring::{Layout, NodeId};
@@ -65,19 +65,17 @@ impl<F: Fn(&mut Request) -> Option<Client> + Send + Sync> InProcessTransport for
     fn submit(
         &self,
         _: NodeId,
-        _: Header,
+        header: Header,
         mut request: Request,
         sender: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         let target = (self.route)(&mut request);
         tokio::spawn(async move {
-            let result = match target {
-                Some(client) => client.for_commands().call(request, None).await,
-                None => Ok(Response::Rejected(Rejection::DiskFailed("full".to_owned()))),
+            let response = match target {
+                Some(client) => client.for_commands().forward(header, request).await,
+                None => Response::Rejected(Rejection::DiskFailed("full".to_owned())),
             };
-            let _ = sender.send(result.unwrap_or_else(|error| {
-                Response::Rejected(internal::rejection(&error).expect("a rejection").clone())
-            }));
+            let _ = sender.send(response);
         });
         Ok(())
     }

@@ -13,7 +13,7 @@ use quorate_backup::{
     PruneOptions, Repository, RestoreOptions, RestoreSummary, Schedule, ScheduleDecision, create,
     create_bucket, prune, restore,
 };
-use quorate_client::internal::{self, InProcessTransport};
+use quorate_client::internal::InProcessTransport;
 use quorate_client::{Client, Kind};
 use quorate_protocol::{
     CLUSTER_BUCKET, Header, MissingResource, QuorumTimeout, Rejection, Request, Response,
@@ -53,7 +53,7 @@ impl<F: Fn(&Request) -> Option<Fault> + Send + Sync> InProcessTransport for Prox
     fn submit(
         &self,
         _: NodeId,
-        _: Header,
+        header: Header,
         request: Request,
         sender: oneshot::Sender<Response>,
     ) -> Result<(), String> {
@@ -63,12 +63,10 @@ impl<F: Fn(&Request) -> Option<Fault> + Send + Sync> InProcessTransport for Prox
             let response = match fault {
                 Some(Fault::Reject(rejection)) => Response::Rejected(rejection),
                 Some(Fault::LoseResponse) => {
-                    client.call(request, None).await.unwrap();
+                    client.forward(header, request).await;
                     Response::QuorumTimeout(QuorumTimeout::no_response(true, true))
                 }
-                None => client.call(request, None).await.unwrap_or_else(|error| {
-                    Response::Rejected(internal::rejection(&error).expect("a rejection").clone())
-                }),
+                None => client.forward(header, request).await,
             };
             let _ = sender.send(response);
         });
