@@ -244,6 +244,7 @@ fn http_and_redis_modes_send_tokens_and_verify_certificates() {
         server.arg("--http-key").arg(dir.join("https.key"));
     });
     cluster.ok(&["bucket", "create", "bench"]);
+    cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let created = cluster.ok(&["access", "create", "bench", "--role", "write"]);
     fs::write(dir.join("token"), created.text()).expect("a writable directory");
 

@@ -122,7 +122,11 @@ fn no_file_keeps_a_value_whose_delete_a_replica_has_missed() {
     store(&cluster, &mut redis, &mut marks);
     run(&cluster, &format!("put plain kept {}", live.add("kept")));
     let has_all = || marks.found(&cluster, &[3]).len() == marks.0.len();
-    assert!(wait_until(BOUND, has_all));
+    assert!(
+        wait_until(BOUND, has_all),
+        "{:?}",
+        marks.found(&cluster, &[3])
+    );
 
     cluster.stop_node(3, BOUND);
     delete(&cluster, &mut redis, &marks);
