@@ -78,7 +78,7 @@ class Recorder:
             del body["op_id"]
         self._sent.append((params, headers, body, is_long))
         document: dict[str, Any] = {"type": "counter", "value": 1, "context": "c", "next": None}
-        if request.url.path.endswith("/crdt/m"):
+        if request.path.endswith("/crdt/m"):
             document |= {"type": "map", "value": {}}
         document |= {"results": [], "keys": [], "items": [], "created": False}
         return reply(200, json=document, headers={"quorate-context": "c", "etag": '"a:1"'})
