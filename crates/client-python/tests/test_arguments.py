@@ -138,8 +138,8 @@ def test_the_read_after_an_increment_uses_its_options() -> None:
             return reply(200)
         assert request.params["sloppy"] == "false"
         assert int(request.params["timeout"].removesuffix("ms")) > 5_000
-        is_read = request.method == "GET"
-        return reply(200, json={"value": 7, "context": "c"} if is_read else {})
+        counter = {"type": "counter", "value": 7, "context": "c"}
+        return reply(200, json=counter if request.method == "GET" else {})
 
     client = mocked(Client("http://a"), respond)
     assert client.bucket("b").counter("k").incr(sloppy=False, timeout=60) == 7

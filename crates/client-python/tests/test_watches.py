@@ -238,7 +238,7 @@ def test_the_first_token_is_sent_only_to_the_urls_of_its_configuration(
     with closing(bucket.watch("ada")) as watch:
         assert not next(watch)
     for client in connect(cluster.urls[0]), connect(token=""):
-        with pytest.raises(ProblemError, match="authentication required"):
+        with pytest.raises(ProblemError, match="Authentication required"):
             client.buckets()
 
 
