@@ -249,7 +249,7 @@ show_build_progress() {
         # The unity build of scripts/cxx leaves all objects empty but one per part.
         parts=$(find "$1"/build/librocksdb-sys -name '*.o' -size +100k -newer "$1/.started" \
             2>/dev/null | grep -c .) || parts=
-        note "$(((SECONDS - start) / 60)) min elapsed${parts:+; RocksDB: $parts of 9 parts compiled}"
+        note "$(((SECONDS - start) / 60)) min elapsed${parts:+; RocksDB: $parts of 4 parts compiled}"
     done
 }
 
