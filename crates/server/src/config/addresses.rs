@@ -1,4 +1,4 @@
-//! Client addresses, and the rules for those that all nodes of a machine share.
+//! Client addresses, and the rules for addresses that all nodes of a machine share.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

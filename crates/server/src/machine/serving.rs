@@ -146,7 +146,10 @@ impl NodeSet for ServingNode {
         for node in &self.service.nodes {
             let label = self.service.has_node_labels.then_some(node.name.as_str());
             // A node that is only briefly unresponsive keeps its series, which explain the stall.
-            let handle = node.handle().filter(|_| node.alive().is_ok());
+            let handle = match node.alive() {
+                Ok(()) => node.handle(),
+                Err(_) => None,
+            };
             let metrics = handle.as_ref().map(|handle| &*handle.metrics);
             scrape.add_node(label, metrics, node.ready().is_ok());
         }

@@ -110,8 +110,10 @@ impl PartitionRoutes {
             .iter()
             .filter(|node| node.machine_name() == own.machine_name())
             .map(|node| {
-                let position = process.iter().position(|name| *name == node.name);
-                (node.id, position.filter(|_| node.id != own.id))
+                if node.id == own.id {
+                    return (node.id, None);
+                }
+                (node.id, process.iter().position(|name| *name == node.name))
             })
             .collect();
         // Within a region, the order of a preference list is the same for every keyspace.

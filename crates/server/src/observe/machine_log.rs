@@ -140,7 +140,7 @@ impl MachineLog {
 
     /// Records a failed dial. Returns whether this node must log it.
     ///
-    /// Another node's line covers the error until any node connects to the peer. Ask again after
+    /// Another node's line covers the error until any node connects to the peer. Call this after
     /// each failure, so that the log shows a node that remains disconnected while others are not.
     pub(crate) fn claim_dial_error(&self, peer: NodeId, error: &str) -> bool {
         let mut history = self.lock();

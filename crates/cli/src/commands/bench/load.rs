@@ -82,7 +82,7 @@ impl Schedule {
         }
     }
 
-    /// Schedules no further requests. Those that are already due still run.
+    /// Schedules no further requests. Requests that are already due still run.
     pub(super) fn stop(&self) {
         match self {
             Schedule::Closed { remaining, .. } => remaining.set(0),

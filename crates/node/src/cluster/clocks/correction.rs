@@ -138,7 +138,10 @@ impl ClockCorrection {
 
     /// How far the median is ahead of the local clock, if confirmed samples make it an outlier.
     pub(crate) fn confirmed_offset_ms(&self, table: &ClockTable) -> Option<i64> {
-        self.median_offset_ms.filter(|_| !table.is_unconfirmed)
+        if table.is_unconfirmed {
+            return None;
+        }
+        self.median_offset_ms
     }
 
     /// Whether expected replies will decide which time is right. No request may start meanwhile.

@@ -221,7 +221,7 @@ impl ClockTable {
         self.skew_ms(peer).is_some_and(|ms| !self.is_large(ms))
     }
 
-    /// Whether the local clock agrees with most machines of the cluster, including those that are
+    /// Whether the local clock agrees with most machines of the cluster, counting machines that are
     /// down. The `Synchronized` state does not imply this: just after startup the node knows few
     /// clocks, and its own may be their median even though it is wrong.
     pub(super) fn has_majority(&self) -> bool {
