@@ -48,7 +48,7 @@ mod space;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use quorate_storage::disk::{
@@ -418,8 +418,9 @@ fn lookup<'a>(
     family: Family,
     key: &[u8],
 ) -> Result<Option<DBPinnableSlice<'a>>, rocksdb::Error> {
+    static OPTIONS: LazyLock<ReadOptions> = LazyLock::new(ReadOptions::default);
     let start = ReadTimer::now();
-    let found = db.get_pinned_cf(column(db, family), key);
+    let found = db.get_pinned_cf_opt(column(db, family), key, &OPTIONS);
     let has_blob =
         matches!(&found, Ok(Some(value)) if value.len() as u64 >= options::BLOB_BYTES_MIN);
     times.record_read(&start, has_blob);

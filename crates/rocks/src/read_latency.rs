@@ -7,9 +7,13 @@
 //! A read has waited for the disk if its thread made a voluntary context switch. Any other read
 //! counts as zero, however long its thread was preempted. The rare wait for a lock counts, too.
 //!
+//! Counting these switches takes a system call before the read. So a thread *watches* its reads
+//! only after a long one, which itself counts as zero unless it has hung.
+//!
 //! *Invariant:* the mean includes all reads that miss RocksDB's cache, on any thread. Prefetch
 //! only moves them to other threads, and takes CPU time. Neither changes the mean.
 
+use std::cell::Cell;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -43,8 +47,14 @@ pub(crate) const HANG: Duration = Duration::from_secs(1);
 /// Otherwise an idle node would appear to recover while its disk is still stalled.
 const PROBES: u64 = 3;
 
+/// A thread stops watching after this many consecutive file reads without a wait. Rarer waits
+/// cannot make the disk slow, because this exceeds `SAMPLE_MAX / SLOW_ABOVE`.
+const WATCHED_READS: u32 = 64;
+
 thread_local! {
     static PERF: PerfContext = PerfContext::default();
+    /// How many more file reads this thread watches.
+    static WATCHED_READS_LEFT: Cell<u32> = const { Cell::new(0) };
 }
 
 /// How many blocks this thread has read from files.
@@ -68,25 +78,38 @@ fn voluntary_switches() -> Option<std::ffi::c_long> {
 pub(crate) struct ReadTimer {
     at: Instant,
     blocks_before: u64,
+    is_watched: bool,
+    /// `None` if the read is not watched, or if the OS does not report it.
     switches_before: Option<std::ffi::c_long>,
 }
 
 impl ReadTimer {
     pub(crate) fn now() -> Self {
+        let is_watched = WATCHED_READS_LEFT.get() > 0;
         ReadTimer {
             at: Instant::now(),
             blocks_before: blocks_read(),
-            switches_before: voluntary_switches(),
+            is_watched,
+            switches_before: is_watched.then(voluntary_switches).flatten(),
         }
     }
 
-    /// The time since the start, or zero if this thread has not blocked since.
-    fn blocked_time(&self) -> Duration {
+    /// Ends a file read. Returns its duration, or zero unless this thread is known to have blocked.
+    fn finish(&self) -> Duration {
         let took = self.at.elapsed();
         // A short read is not worth the system call that checks for context switches.
         let has_only_run = took < FAST_BELOW
             || (self.switches_before.is_some() && self.switches_before == voluntary_switches());
-        if has_only_run { Duration::ZERO } else { took }
+        if has_only_run {
+            WATCHED_READS_LEFT.set(WATCHED_READS_LEFT.get().saturating_sub(1));
+            return Duration::ZERO;
+        }
+        WATCHED_READS_LEFT.set(WATCHED_READS);
+        if self.is_watched || took >= HANG {
+            took
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
@@ -123,7 +146,7 @@ impl ReadLatencyTracker {
             self.counters
                 .block_reads
                 .fetch_add(reads, Ordering::Relaxed);
-            self.record_sample(start.blocked_time() / u32::try_from(reads).unwrap_or(u32::MAX));
+            self.record_sample(start.finish() / u32::try_from(reads).unwrap_or(u32::MAX));
         }
     }
 
@@ -260,9 +283,10 @@ mod tests {
     fn only_a_thread_that_blocks_has_waited_for_the_disk() {
         let time = Duration::from_millis(2);
         let spin = || {
+            WATCHED_READS_LEFT.set(WATCHED_READS);
             let start = ReadTimer::now();
             while start.at.elapsed() < time {}
-            start.blocked_time()
+            start.finish()
         };
         // Try several times, because a page fault may block even a spinning thread.
         assert!((0..10).any(|_| spin().is_zero()));
@@ -270,7 +294,19 @@ mod tests {
         let start = ReadTimer::now();
         let (_sender, never) = std::sync::mpsc::channel::<()>();
         assert!(never.recv_timeout(50 * time).is_err());
-        assert!(start.blocked_time() >= time);
+        assert!(start.finish() >= time);
+    }
+
+    #[test]
+    fn a_long_read_starts_the_watch_and_counts_only_if_it_has_hung() {
+        for (took, counts) in [(SAMPLE_MAX, false), (HANG, true)] {
+            WATCHED_READS_LEFT.set(0);
+            let mut start = ReadTimer::now();
+            assert_eq!(start.switches_before, None);
+            start.at -= took;
+            assert_eq!(start.finish() >= took, counts);
+            assert!(ReadTimer::now().is_watched);
+        }
     }
 
     #[test]
