@@ -3,8 +3,9 @@
 //!
 //! ```text
 //!   event loop thread                          committer's thread
+//!   get_cached --> row cache, then as get
 //!   get, visit --> overlay, then database
-//!   commit     --> overlay, batch
+//!   commit     --> row cache, overlay, batch
 //!   submit     --> queue               ------> one write, one sync, for all queued batches
 //!   advance    <-- driver <------------------- one event
 //! ```
@@ -43,8 +44,10 @@ mod physical_purge;
 mod read_latency;
 mod readers;
 mod reads;
+mod row_cache;
 mod space;
 
+use std::cell::RefCell;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -74,6 +77,7 @@ use physical_purge::{PhysicalPurge, PurgeWatermark};
 use read_latency::{ReadLatencyTracker, ReadTimer};
 use readers::ReaderPool;
 use reads::ReadMemoryTracker;
+use row_cache::RowCache;
 
 pub use engine::RocksEngine;
 
@@ -109,6 +113,7 @@ pub use engine::RocksEngine;
 /// ```
 #[derive(Debug)]
 pub struct Rocks {
+    row_cache: RefCell<RowCache>,
     overlay: Overlay,
     last: CommitSeq,
     /// Batches that are committed but not yet submitted.
@@ -263,6 +268,7 @@ impl Rocks {
                 source,
             })?;
         Ok(Rocks {
+            row_cache: RefCell::new(RowCache::new(options::row_cache_bytes(options))),
             overlay: Overlay::default(),
             last: CommitSeq(0),
             pending: Vec::new(),
@@ -347,6 +353,16 @@ impl Rocks {
             written: self.written,
             synced: self.synced,
         }))
+    }
+
+    /// Reads a row from the database, into a buffer of its own.
+    fn get_written(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        // RocksDB verifies checksums by default. It reports a key as absent only if it read every
+        // file that could contain the key, or excluded the file by its filter.
+        match lookup(&self.db, &self.times, family, key) {
+            Ok(value) => Ok(value.map(|value| self.reads.track(Bytes::copy_from_slice(&value)))),
+            Err(error) => Err(self.read_error(family, key, error)),
+        }
     }
 
     /// Converts the error of a failed read, and records any corruption. `key` is the one that was
@@ -461,12 +477,20 @@ impl Storage for Rocks {
         if let Some(value) = self.overlay.get(family, key) {
             return Ok(value.clone());
         }
-        // RocksDB verifies checksums by default. It reports a key as absent only if it read every
-        // file that could contain the key, or excluded the file by its filter.
-        match lookup(&self.db, &self.times, family, key) {
-            Ok(value) => Ok(value.map(|value| self.reads.track(Bytes::copy_from_slice(&value)))),
-            Err(error) => Err(self.read_error(family, key, error)),
+        self.get_written(family, key)
+    }
+
+    fn get_cached(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let mut row_cache = self.row_cache.borrow_mut();
+        if let Some(value) = row_cache.get(family, key) {
+            return Ok(value.clone());
         }
+        if let Some(value) = self.overlay.get(family, key) {
+            return Ok(value.clone());
+        }
+        let value = self.get_written(family, key)?;
+        row_cache.insert(family, key, value.clone());
+        Ok(value)
     }
 
     fn visit_range(
@@ -570,12 +594,16 @@ impl Storage for Rocks {
         priority: Priority,
     ) -> Option<PrefetchTicket> {
         let readers = self.readers.as_ref()?;
-        let is_cached_and = |row: &Row, check: &dyn Fn(Option<&[u8]>) -> bool| match self
-            .overlay
-            .get(row.0, &row.1)
-        {
-            Some(value) => check(value.as_deref()),
-            None => readers.is_cached_and(row.0, &row.1, check),
+        let is_cached_and = |(family, key): &Row, check: &dyn Fn(Option<&[u8]>) -> bool| {
+            let cached = match priority {
+                Priority::Request => self.row_cache.borrow_mut().get(*family, key).cloned(),
+                // Background work bypasses the row cache, so it needs the row's block.
+                Priority::Background => None,
+            };
+            match cached.as_ref().or_else(|| self.overlay.get(*family, key)) {
+                Some(value) => check(value.as_deref()),
+                None => readers.is_cached_and(*family, key, check),
+            }
         };
         let is_cached = |row: &Row| {
             is_cached_and(row, &|value| {
@@ -602,6 +630,7 @@ impl Storage for Rocks {
         if self.failed {
             return self.last;
         }
+        self.row_cache.get_mut().apply(&batch);
         self.overlay.insert_batch(self.last, &batch);
         self.pending.push(QueuedBatch {
             seq: self.last,
@@ -692,7 +721,8 @@ impl Storage for Rocks {
             records_estimate: number(Family::Records, "rocksdb.estimate-num-keys"),
             write_buffer_bytes: per_family("rocksdb.size-all-mem-tables").sum(),
             // All families share one cache.
-            block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
+            block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage")
+                + self.row_cache.borrow().bytes() as u64,
             reads_hang: self.readers.as_ref().is_some_and(ReaderPool::reads_hang),
         }
     }

@@ -36,6 +36,13 @@ pub(crate) const BLOB_BYTES_MIN: u64 = 16 << 10;
 /// prefetch.
 const CACHE_SHARD_BYTES_MIN: usize = 64 << 20;
 
+/// The row cache takes this fraction of the block cache's memory.
+const ROW_CACHE_DIVISOR: usize = 4;
+
+/// The maximum size of the row cache. Growing a larger hash table would block the event loop for
+/// too long.
+const ROW_CACHE_BYTES_MAX: usize = 64 << 20;
+
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 
@@ -160,11 +167,17 @@ pub(crate) fn database_options(
     db
 }
 
+/// Returns the part of `block_cache_bytes` that goes to the row cache.
+pub(crate) fn row_cache_bytes(options: &DatabaseOptions) -> usize {
+    (options.block_cache_bytes / ROW_CACHE_DIVISOR).min(ROW_CACHE_BYTES_MAX)
+}
+
 /// Returns the descriptors of all column families, which share one block cache.
 pub(crate) fn family_descriptors(options: &DatabaseOptions) -> Vec<ColumnFamilyDescriptor> {
-    let shards = (options.block_cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
+    let cache_bytes = options.block_cache_bytes - row_cache_bytes(options);
+    let shards = (cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
     let mut cache = LruCacheOptions::default();
-    cache.set_capacity(options.block_cache_bytes);
+    cache.set_capacity(cache_bytes);
     cache.set_num_shard_bits(shards.ilog2() as i32);
     let cache = Cache::new_lru_cache_opts(&cache);
     Family::ALL

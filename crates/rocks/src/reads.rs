@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 
 /// Smaller entries are not counted, because counting costs an allocation.
-const COUNTED_BYTES_MIN: usize = 4 << 10;
+pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 
 /// The total size of the entries that were read and are still in use. Clones share one counter.
 #[derive(Clone, Debug, Default)]

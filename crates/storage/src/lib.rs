@@ -209,6 +209,17 @@ pub trait Storage {
     /// could not be read. Neither error changes anything, and neither means that the key is absent.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
+    /// Like [`Storage::get`], but the engine may return the value from a cache of rows. The value
+    /// is never stale, but the disk may have lost or damaged its own copy. So use this for client
+    /// requests, and never to verify or repair stored data. No other read uses that cache.
+    ///
+    /// # Errors
+    ///
+    /// As [`Storage::get`].
+    fn get_cached(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.get(family, key)
+    }
+
     /// Calls `visitor` for each entry of the range, in key order or in reverse, until it returns
     /// `Break`. Every committed batch is visible. The visitor gets references to the entries,
     /// because most visitors need only a small part of each entry.
@@ -392,7 +403,7 @@ pub struct Stats {
     pub sync_time: std::time::Duration,
     /// Memory used by write buffers, whose data is on disk only in the write-ahead log, in bytes.
     pub write_buffer_bytes: u64,
-    /// Memory used by the block cache, in bytes.
+    /// Memory used by the block cache and the row cache, in bytes.
     pub block_cache_bytes: u64,
     /// Whether a disk read has taken a second or more, and probe reads have not been fast since.
     pub reads_hang: bool,

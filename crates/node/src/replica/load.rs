@@ -44,7 +44,7 @@ impl<W> Replica<W> {
     pub(super) fn take_record(&mut self, key_ref: KeyRef<'_>) -> Result<LoadedRecord, Rejection> {
         self.vnode(key_ref.vnode)?;
         let row = key_ref.row();
-        let loaded = records::get_bytes(self.storage(), &row).and_then(|stored| {
+        let loaded = records::get_cached_bytes(self.storage(), &row).and_then(|stored| {
             self.records.cache_mut().take_or_decode(
                 self.disk.storage(),
                 &row,

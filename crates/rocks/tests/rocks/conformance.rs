@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::sample::select;
 use quorate_rocks::Rocks;
 use quorate_storage::disk::{DatabaseOptions, Durability};
 use quorate_storage::{CommitEvent, CommitSeq, DurabilityLevel, Family, Storage};
@@ -14,16 +15,23 @@ use crate::model::{Engine, Step, conforms, empty_ranges, step};
 
 struct RocksEngine {
     dir: TempDir,
-    durability: Durability,
+    options: DatabaseOptions,
     open: Option<(Rocks, Receiver<CommitEvent>)>,
     written: CommitSeq,
 }
 
 impl RocksEngine {
     fn new(durability: Durability) -> Self {
+        Self::with_options(DatabaseOptions {
+            durability,
+            ..DatabaseOptions::default()
+        })
+    }
+
+    fn with_options(options: DatabaseOptions) -> Self {
         let mut engine = RocksEngine {
             dir: tempfile::tempdir().unwrap(),
-            durability,
+            options,
             open: None,
             written: CommitSeq(0),
         };
@@ -74,20 +82,51 @@ impl Engine for RocksEngine {
         }
         let (tell, events) = channel();
         let on_event = Box::new(move |event| drop(tell.send(event)));
-        let options = DatabaseOptions {
-            durability: self.durability,
-            ..DatabaseOptions::default()
-        };
         let rocks = Rocks::open(
             self.dir.path(),
             crate::engine::READABLE,
-            options,
+            self.options.clone(),
             &crate::engine::no_loss,
             on_event,
         )
         .unwrap();
         self.open = Some((rocks, events));
         self.written = CommitSeq(0);
+    }
+}
+
+/// Steps on so few rows that most reads find one in the row cache. Both cached families use the
+/// same keys, and some values are too large for the cache.
+fn row_cache_step() -> impl Strategy<Value = Step> {
+    let family = || select(vec![Family::Records, Family::Trees]);
+    let key = || (0..6_u8).prop_map(|key| vec![key]);
+    let value = (any::<u8>(), select(vec![0, 10, 1_000, 4_095, 4_096]))
+        .prop_map(|(byte, length)| vec![byte; length]);
+    let op = (family(), key(), proptest::option::weighted(0.8, value));
+    prop_oneof![
+        12 => (family(), key()).prop_map(|(family, key)| Step::Get(family, key)),
+        4 => vec(op, 1..4).prop_map(|ops| Step::Commit(ops, DurabilityLevel::Written)),
+        1 => (family(), [key(), key(), key(), key()])
+            .prop_map(|(family, keys)| Step::DeleteRange(family, keys)),
+        1 => Just(Step::Advance),
+        1 => Just(Step::Settle),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    #[test]
+    fn the_row_cache_conforms(
+        steps in vec(row_cache_step(), 500),
+        block_cache_bytes in select(vec![0, 16 << 10, 32 << 10, 1 << 20]),
+    ) {
+        let options = DatabaseOptions {
+            durability: Durability::Os,
+            block_cache_bytes,
+            ..DatabaseOptions::default()
+        };
+        conforms(&mut RocksEngine::with_options(options), steps)?;
     }
 }
 

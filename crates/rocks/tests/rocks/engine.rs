@@ -641,6 +641,10 @@ fn a_database_on_a_full_disk_can_be_opened_for_reads() {
     assert_eq!(rocks.submit(), Some(CommitEvent::DiskFailed(reason)));
     rocks.commit(Batch::new(), DurabilityLevel::Synced);
     assert_eq!(rocks.submit(), None);
+    let mut discarded = Batch::new();
+    discarded.put(Family::Records, "none", "v");
+    rocks.commit(discarded, DurabilityLevel::Written);
+    assert_eq!(rocks.get_cached(Family::Records, b"none"), Ok(None));
     assert!(rocks.close().is_err());
     assert_eq!(content(dir.path()), before, "something was written");
 

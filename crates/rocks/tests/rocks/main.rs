@@ -11,3 +11,4 @@ mod large_values;
 #[path = "../../../storage/tests/storage/model.rs"]
 mod model;
 mod physical_purge;
+mod row_cache;

@@ -26,8 +26,8 @@ pub enum Durability {
 pub struct DatabaseOptions {
     /// When a batch counts as written. [`Durability::Fsync`] by default.
     pub durability: Durability,
-    /// The size of the block cache, including filters and indexes, in bytes. 64 MiB by default.
-    /// Memory is allocated as the cache fills.
+    /// The size of the block cache, including filters, indexes and the row cache, in bytes. 64 MiB
+    /// by default. Memory is allocated as the cache fills.
     pub block_cache_bytes: usize,
     /// The total size of the memtables of all column families, in bytes. 256 MiB by default. Memory
     /// is allocated as they fill. Below about 4 MiB, the many small flushed files outweigh the

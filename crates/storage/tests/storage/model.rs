@@ -166,6 +166,7 @@ pub(crate) fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(),
             }
             Step::Get(family, key) => {
                 let got = engine.storage().get(family, &key).unwrap();
+                prop_assert_eq!(&engine.storage().get_cached(family, &key).unwrap(), &got);
                 let there = model.get(&(family, key));
                 prop_assert_eq!(got.as_deref(), there.map(Vec::as_slice));
             }

@@ -24,7 +24,7 @@ impl<W> Replica<W> {
     /// Like [`records::get_encoded`], but also caches a large record.
     pub(super) fn read_through_cache(&mut self, key_ref: KeyRef<'_>) -> Result<Bytes, Rejection> {
         let row = key_ref.row();
-        let stored = records::get_bytes(self.storage(), &row)?.unwrap_or_default();
+        let stored = records::get_cached_bytes(self.storage(), &row)?.unwrap_or_default();
         let loaded = self
             .records
             .cache_mut()

@@ -58,7 +58,7 @@ pub(crate) fn parse_digest(value: &[u8]) -> Option<Digest> {
 /// Returns the record header stored in a Merkle leaf. `None` if the leaf is absent, has no header,
 /// or cannot be read.
 pub(crate) fn header(storage: &dyn Storage, leaf: Leaf<'_>) -> Option<Record> {
-    let stored = storage.get(Family::Trees, &leaf.row()).ok()??;
+    let stored = storage.get_cached(Family::Trees, &leaf.row()).ok()??;
     let header = has_header(&stored).then(|| stored.slice(DIGEST_BYTES..))?;
     Record::decode(&header).ok()
 }

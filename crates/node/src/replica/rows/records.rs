@@ -71,7 +71,7 @@ pub(crate) fn salvage(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Reco
 /// # Errors
 /// As for [`get`].
 pub(crate) fn digest(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Digest, Rejection> {
-    let stored = get_bytes(storage, &keys::record(key_ref))?.unwrap_or_default();
+    let stored = get_cached_bytes(storage, &keys::record(key_ref))?.unwrap_or_default();
     if stored.is_empty() {
         return Ok(Record::new().digest());
     }
@@ -121,6 +121,16 @@ pub(crate) fn get_detached(
 /// Reads the raw row with this storage key, which is an encoded record or a [`Head`].
 pub(crate) fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Rejection> {
     let stored = storage.get(Family::Records, row);
+    stored.map_err(|e| unreadable(&e))
+}
+
+/// Like [`get_bytes`], for a client request. It may not notice that the disk has lost or damaged
+/// the row, so the scrub and repairs must not use it (rule R18).
+pub(crate) fn get_cached_bytes(
+    storage: &dyn Storage,
+    row: &[u8],
+) -> Result<Option<Bytes>, Rejection> {
+    let stored = storage.get_cached(Family::Records, row);
     stored.map_err(|e| unreadable(&e))
 }
 
@@ -466,7 +476,7 @@ impl BucketRecordRange {
         key: &[u8],
     ) -> Result<Option<Bytes>, Rejection> {
         let row = self.row(key);
-        get_bytes(storage, &row)?
+        get_cached_bytes(storage, &row)?
             .map(|stored| resolve_encoded(storage, &row, stored))
             .transpose()
     }
