@@ -45,7 +45,7 @@ const GATHER_MAX: Duration = Duration::from_millis(3);
 #[derive(Debug)]
 pub(crate) struct QueuedBatch {
     pub(crate) seq: CommitSeq,
-    pub(crate) batch: Batch,
+    pub(crate) batch: Arc<Batch>,
     pub(crate) level: DurabilityLevel,
 }
 
@@ -415,6 +415,7 @@ mod tests {
 
         fn push_batch(&self, batch: Batch, level: DurabilityLevel) {
             let seq = self.last;
+            let batch = Arc::new(batch);
             self.committer
                 .push(&mut vec![QueuedBatch { seq, batch, level }]);
         }

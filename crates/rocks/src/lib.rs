@@ -631,7 +631,8 @@ impl Storage for Rocks {
             return self.last;
         }
         self.row_cache.get_mut().apply(&batch);
-        self.overlay.insert_batch(self.last, &batch);
+        let batch = Arc::new(batch);
+        self.overlay.insert_batch(self.last, Arc::clone(&batch));
         self.pending.push(QueuedBatch {
             seq: self.last,
             batch,
