@@ -87,15 +87,31 @@ impl RocksLog {
         }
     }
 
+    /// Joins the batches into one atomic write.
+    ///
+    /// It omits an operation that the next one in its family overwrites, because no reader or crash
+    /// can see the state between the two. Above all, this saves each commit number but the last.
     fn to_write_batch(&self, batches: &[QueuedBatch]) -> WriteBatch {
-        let columns = Family::ALL.map(|family| column(&self.db, family));
         let mut joined = WriteBatch::with_capacity_bytes(total_bytes(batches));
-        for op in batches.iter().flat_map(|queued| queued.batch.ops()) {
-            let column = columns[op.family as usize];
-            match &op.kind {
-                OpKind::Put(value) => joined.put_cf(column, &op.key, value),
-                OpKind::Delete => joined.delete_cf(column, &op.key),
-                OpKind::DeleteRange(to) => joined.delete_range_cf(column, &op.key, to),
+        for family in Family::ALL {
+            let mut ops = batches
+                .iter()
+                .flat_map(|queued| queued.batch.ops())
+                .filter(|op| op.family == family)
+                .peekable();
+            if ops.peek().is_none() {
+                continue;
+            }
+            let column = column(&self.db, family);
+            while let Some(op) = ops.next() {
+                if !op.is_range() && ops.peek().is_some_and(|next| next.covers(family, &op.key)) {
+                    continue;
+                }
+                match &op.kind {
+                    OpKind::Put(value) => joined.put_cf(column, &op.key, value),
+                    OpKind::Delete => joined.delete_cf(column, &op.key),
+                    OpKind::DeleteRange(to) => joined.delete_range_cf(column, &op.key, to),
+                }
             }
         }
         joined

@@ -182,6 +182,28 @@ fn a_read_sees_commits_that_are_not_written_yet() {
 }
 
 #[test]
+fn a_group_write_stores_only_the_last_of_consecutive_puts() {
+    let dir = tempdir().unwrap();
+    let (mut rocks, events) = open(dir.path(), Durability::Fsync);
+    for number in 1..=3_u8 {
+        let mut batch = Batch::new();
+        batch.put(Family::Records, vec![number], "v");
+        batch.put(Family::Meta, "commits", format!("number {number}"));
+        rocks.commit(batch, DurabilityLevel::Synced);
+    }
+    submit(&mut rocks);
+    synced(&mut rocks, &events, CommitSeq(3)).unwrap();
+    let stored = rocks.get(Family::Meta, b"commits").unwrap();
+    assert_eq!(stored.unwrap(), "number 3");
+    assert_eq!(rocks.scan(Family::Records, b"", None, 9).unwrap().len(), 3);
+    let log: Vec<u8> = files(dir.path(), "log")
+        .iter()
+        .flat_map(|path| std::fs::read(path).unwrap_or_default())
+        .collect();
+    assert_eq!(String::from_utf8_lossy(&log).matches("number").count(), 1);
+}
+
+#[test]
 fn under_fsync_every_write_is_synced() {
     let dir = tempdir().unwrap();
     let (mut rocks, events) = open(dir.path(), Durability::Fsync);
