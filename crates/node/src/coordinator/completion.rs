@@ -113,7 +113,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
-    ) -> Option<RequestState> {
+    ) -> Option<Box<RequestState>> {
         let mut state = self.requests.remove(&id)?;
         if !self.follow_ups.is_empty() {
             self.follow_ups.retain(|_, (request, _)| *request != id);

@@ -88,7 +88,8 @@ pub(crate) const ATTEMPTS_MAX: u32 = 8;
 pub(crate) struct Coordinator {
     /// The layout that serves reads, as JSON for clients. Built lazily.
     layout_json: OnceCell<Bytes>,
-    requests: BTreeMap<RequestId, RequestState>,
+    /// Boxed, because a B-tree shifts its values on every insertion and removal.
+    requests: BTreeMap<RequestId, Box<RequestState>>,
     /// Maps the message id of each repeated replica query to the read's request id and the query's
     /// repeat count. For a write to a promoted replica, the count is that of its promotions.
     follow_ups: SmallMap<RequestId, (RequestId, u32)>,
@@ -151,11 +152,11 @@ impl Coordinator {
         self.timers
             .insert((request_cx.deadline, id, Timer::Deadline));
         self.ownerships.on_request_started(id, &request_cx, &kind);
-        let state = RequestState {
+        let state = Box::new(RequestState {
             request_cx,
             kind,
             replies: Vec::new(),
-        };
+        });
         self.bytes_in_flight += state.kind.bytes();
         self.requests.insert(id, state);
     }
@@ -330,11 +331,14 @@ pub(crate) struct RequestState {
     replies: Vec<(NodeId, Time)>,
 }
 
+// The state is moved when a request starts and ends, so large variants must be boxed.
+const _: () = assert!(size_of::<RequestState>() <= 384);
+
 pub(crate) enum RequestKind {
-    Write(WriteState),
-    Read(ReadState),
-    Forward(ForwardState),
-    Change(BucketChangeState),
+    Write(Box<WriteState>),
+    Read(Box<ReadState>),
+    Forward(Box<ForwardState>),
+    Change(Box<BucketChangeState>),
     BucketList(BucketListState),
     List(Box<ListState>),
     /// A request whose coordination has not started.

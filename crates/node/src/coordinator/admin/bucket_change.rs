@@ -118,7 +118,7 @@ impl Coordinator {
             cx.check_reachable(spec)?;
         }
         let state = BucketChangeState::new(request, proposal, needed);
-        let id = self.start(cx, request_cx, RequestKind::Change(state));
+        let id = self.start(cx, request_cx, RequestKind::Change(Box::new(state)));
         self.send_change(cx, id);
         Ok(())
     }
@@ -353,7 +353,7 @@ impl Coordinator {
             return;
         };
         cx.emit(Event::BucketChangeRetried);
-        let change = change.retry(proposal, needed);
+        let change = Box::new(change.retry(proposal, needed));
         let id = self.start(cx, state.request_cx, RequestKind::Change(change));
         self.send_change(cx, id);
     }

@@ -229,7 +229,7 @@ impl Batch<'_> {
         let only_reads = write_plan.only_reads();
         check_writable(cx, write_plan.target(), &requirements)?;
         check_space_and_clock(cx, &write_plan, &requirements)?;
-        let mut state = WriteState::new(&write_plan, requirements);
+        let mut state = Box::new(WriteState::new(&write_plan, requirements));
         let write = write_plan.into_vnode_write(cx, &state.requirements);
         let written = cx.replica.compute_write(write, views)?;
 
@@ -260,7 +260,6 @@ impl Batch<'_> {
         }
         state.fencing_token = Some(self.term.append(changes, now_ms));
         self.has_changed_key |= is_logged;
-        let state = Box::new(state);
         Ok(ExecutionResult::Write { state, is_logged })
     }
 }

@@ -283,7 +283,7 @@ impl Coordinator {
                     state.mark_acknowledged(node, true);
                 }
                 let request = self.remove_request(cx, id).expect("it had an outcome");
-                self.insert(id, request.request_cx, RequestKind::Write(*state));
+                self.insert(id, request.request_cx, RequestKind::Write(state));
                 self.log_votes(cx, id, round.votes());
                 self.advance_write(cx, id);
                 self.retarget_write(cx, id);

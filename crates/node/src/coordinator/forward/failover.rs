@@ -51,7 +51,7 @@ impl Coordinator {
         state.header.layout_version = cx.layouts.version();
         state.header.forwarded = true;
         let is_read = !request.is_write();
-        let id = self.start(cx, request_cx, RequestKind::Forward(state));
+        let id = self.start(cx, request_cx, RequestKind::Forward(Box::new(state)));
         if is_read {
             self.hedging.deposit(&cx.config.limits);
         }

@@ -49,7 +49,7 @@ impl Coordinator {
         let needs_primaries =
             request_cx.ownership.is_some() && cx.check_reachable(&requirements.r).is_ok();
         let sloppy = requirements.sloppy && !needs_primaries;
-        let mut state = ReadState::new(target, requirements, candidates, purpose);
+        let mut state = Box::new(ReadState::new(target, requirements, candidates, purpose));
         if sloppy {
             allow_fallbacks(cx, &mut state);
         }

@@ -50,7 +50,7 @@ impl Coordinator {
         mut request_cx: RequestContext,
         plan: WritePlan,
     ) -> Result<(), Rejection> {
-        let mut write = WriteState::new(&plan, plan.requirements()?);
+        let mut write = Box::new(WriteState::new(&plan, plan.requirements()?));
         let is_primary = write
             .primaries()
             .iter()
