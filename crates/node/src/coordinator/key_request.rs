@@ -13,6 +13,8 @@ use crate::coordinator::waiting::Stage;
 use crate::replica::session::Session;
 
 /// A get or write that is being routed. It is rebuilt after each wait, so it is never stale.
+///
+/// It is large and passes through up to eight calls, so functions that consume it take a box.
 pub(crate) struct KeyRequest {
     pub(crate) request_cx: RequestContext,
     pub(crate) header: Header,

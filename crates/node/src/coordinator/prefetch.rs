@@ -78,7 +78,7 @@ impl Coordinator {
     pub(crate) fn park(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
         wait: WaitCondition,
     ) -> Result<(), Rejection> {
         cx.check_park_capacity()

@@ -141,7 +141,7 @@ impl Coordinator {
     }
 
     /// Queues a request that is [`ReservationDecision::Blocked`].
-    pub(crate) fn wait_for_reservation(&mut self, cx: &mut NodeContext, req: KeyRequest) {
+    pub(crate) fn wait_for_reservation(&mut self, cx: &mut NodeContext, req: Box<KeyRequest>) {
         let stage = Stage::Reservation;
         let id = self.wait_in_stage(cx, req.request_cx, req.header, req.request, stage);
         let held = self.reservations.get_mut(&group_key(&req.target));

@@ -106,7 +106,7 @@ impl Coordinator {
             Some(tokens) => Some(Arc::new(self.decode_session(cx, &target, tokens)?)),
             None => None,
         };
-        let req = KeyRequest {
+        let req = Box::new(KeyRequest {
             request_cx,
             header,
             request,
@@ -114,7 +114,7 @@ impl Coordinator {
             operations,
             session,
             passed,
-        };
+        });
         match classify(&req.request, &req.operations, &req.target.policy) {
             RequestClass::Quorum => self.route_quorum(cx, req),
             RequestClass::OwnerSerialized => self.route_to_owner(cx, req),

@@ -96,7 +96,7 @@ impl Coordinator {
     pub(crate) fn begin_consensus(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
     ) -> Result<(), Rejection> {
         let target = req.target;
         let request = req.request;

@@ -29,8 +29,8 @@ impl Coordinator {
     pub(crate) fn with_explain(
         &mut self,
         cx: &mut NodeContext,
-        mut req: KeyRequest,
-        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Rejection>,
+        mut req: Box<KeyRequest>,
+        begin: impl FnOnce(&mut Self, &mut NodeContext, Box<KeyRequest>) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
         if !req.request.wants_explanation() {
             return begin(self, cx, req);

@@ -19,7 +19,7 @@ impl Coordinator {
     pub(crate) fn forward(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
         routing: RoutingConstraints,
         candidates: Vec<NodeId>,
     ) -> Result<(), Rejection> {

@@ -24,7 +24,7 @@ impl Coordinator {
     pub(crate) fn route_to_proposer(
         &mut self,
         cx: &mut NodeContext,
-        mut req: KeyRequest,
+        mut req: Box<KeyRequest>,
     ) -> Result<(), Rejection> {
         if req.options().sloppy == Some(true) {
             let reason = "sloppy=true is not supported in a linearizable bucket; remove the option";
@@ -44,7 +44,7 @@ impl Coordinator {
     fn coordinate_as_proposer(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
     ) -> Result<(), Rejection> {
         cx.check_may_propose(req.target.vnode)?;
         // Check only forwarded requests. For a local client's request, this node has already tried

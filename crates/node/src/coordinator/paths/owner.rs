@@ -33,7 +33,7 @@ impl Coordinator {
     pub(crate) fn route_to_owner(
         &mut self,
         cx: &mut NodeContext,
-        mut req: KeyRequest,
+        mut req: Box<KeyRequest>,
     ) -> Result<(), Rejection> {
         let is_exclusive = match &req.request {
             Request::Write(write) => is_exclusive(write, &req.operations, &req.target.policy),
@@ -61,7 +61,7 @@ impl Coordinator {
     fn coordinate_as_owner(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
         is_exclusive: bool,
     ) -> Result<(), Rejection> {
         if let Some(wait) = prefetch_condition_for_write(cx, &req) {
@@ -93,9 +93,9 @@ impl Coordinator {
     pub(super) fn run_serialized(
         &mut self,
         cx: &mut NodeContext,
-        mut req: KeyRequest,
+        mut req: Box<KeyRequest>,
         ownership: Option<OwnershipId>,
-        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Rejection>,
+        begin: impl FnOnce(&mut Self, &mut NodeContext, Box<KeyRequest>) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
         if let Some(ownership) = ownership
             && req.passed != Stage::Ownership(ownership)

@@ -27,7 +27,7 @@ impl Coordinator {
     pub(crate) fn route_quorum(
         &mut self,
         cx: &mut NodeContext,
-        mut req: KeyRequest,
+        mut req: Box<KeyRequest>,
     ) -> Result<(), Rejection> {
         req.target.origin = remote_origin(&req);
         let locality = Locality::for_request(cx, &req, may_need_read_quorum);
@@ -54,7 +54,7 @@ impl Coordinator {
     pub(super) fn coordinate(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
         read_rule: ReadRule,
     ) -> Result<(), Rejection> {
         self.with_explain(cx, req, |this, cx, req| match req.request {
@@ -78,7 +78,7 @@ impl Coordinator {
     fn coordinate_as_fallback(
         &mut self,
         cx: &mut NodeContext,
-        req: KeyRequest,
+        req: Box<KeyRequest>,
         locality: Locality,
     ) -> Result<(), Rejection> {
         let may_coordinate = allows_fallback_coordinator(cx, &req)
