@@ -3,8 +3,13 @@
 
 use quorate_protocol::{Quorum, Rejection};
 use quorate_ring::NodeId;
+use smallvec::{SmallVec, smallvec};
 
 use crate::small_map::SmallMap;
+
+/// A list with one entry per replica of a key. It can have any length, and allocates only beyond
+/// the default replication factor.
+pub(crate) type PerReplica<T> = SmallVec<[T; 3]>;
 
 /// A replica that counts towards a request's quorum.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -69,12 +74,12 @@ pub(crate) struct QuorumShortfall {
 /// they hold all the remaining data.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct QuorumSpec {
-    groups: Vec<QuorumGroup>,
+    groups: SmallVec<[QuorumGroup; 1]>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct QuorumGroup {
-    members: Vec<NodeId>,
+    members: PerReplica<NodeId>,
     need: usize,
     /// Whether the group consists of the replicas of one region. In such a group, a fallback from
     /// another region cannot replace a primary.
@@ -126,6 +131,32 @@ impl QuorumGroup {
             .filter(|node| responded(**node, self.regional))
             .count()
     }
+
+    fn quorum_state(
+        &self,
+        responded: impl Fn(NodeId, bool) -> bool,
+        failed: impl Fn(NodeId, bool) -> bool,
+    ) -> QuorumState {
+        let mut responses = 0;
+        let mut failures = 0;
+        for node in &self.members {
+            if responses >= self.need {
+                break;
+            }
+            if responded(*node, self.regional) {
+                responses += 1;
+            } else if failed(*node, self.regional) {
+                failures += 1;
+            }
+        }
+        if responses >= self.need {
+            QuorumState::Reached
+        } else if self.members.len() - failures < self.need {
+            QuorumState::Unreachable
+        } else {
+            QuorumState::Pending
+        }
+    }
 }
 
 impl QuorumSpec {
@@ -147,9 +178,9 @@ impl QuorumSpec {
             let need = members.clone().count() / 2 + 1;
             QuorumGroup::new(members, need, true)
         };
-        let majority = any_of(replicas.len() / 2 + 1);
+        let majority = || any_of(replicas.len() / 2 + 1);
         let groups = match quorum {
-            Quorum::Count(0) if may_be_zero => Vec::new(),
+            Quorum::Count(0) if may_be_zero => SmallVec::new(),
             Quorum::Count(0) => {
                 return Err(Rejection::InvalidArgument(format!(
                     "invalid quorum {name}=0: must be at least 1"
@@ -161,17 +192,17 @@ impl QuorumSpec {
                     replicas.len()
                 )));
             }
-            Quorum::Count(count) => vec![any_of(usize::from(count))],
-            Quorum::Majority => vec![majority],
-            Quorum::All => vec![any_of(replicas.len())],
+            Quorum::Count(count) => smallvec![any_of(usize::from(count))],
+            Quorum::Majority => smallvec![majority()],
+            Quorum::All => smallvec![any_of(replicas.len())],
             Quorum::Local => {
                 let group = majority_in(region);
                 // Fall back to a majority of all replicas if the bucket has none in this region.
-                vec![if group.members.is_empty() {
-                    majority
+                if group.members.is_empty() {
+                    smallvec![majority()]
                 } else {
-                    group
-                }]
+                    smallvec![group]
+                }
             }
             Quorum::Each => {
                 let mut regions: Vec<u16> = replicas.iter().map(|replica| replica.region).collect();
@@ -189,8 +220,8 @@ impl QuorumSpec {
         let region = local_region.or_else(|| home_region(replicas));
         let members = replicas.iter().filter(|it| Some(it.region) == region);
         let groups = match members.clone().count() {
-            0 => Vec::new(),
-            count => vec![QuorumGroup::new(members, count / 2 + 1, true)],
+            0 => SmallVec::new(),
+            count => smallvec![QuorumGroup::new(members, count / 2 + 1, true)],
         };
         QuorumSpec { groups }
     }
@@ -207,6 +238,9 @@ impl QuorumSpec {
     /// Combines two quorum requirements into one that requires both.
     #[must_use]
     pub(crate) fn and(mut self, other: QuorumSpec) -> QuorumSpec {
+        if self.groups.is_empty() {
+            return other;
+        }
         self.groups.extend(other.groups);
         self
     }
@@ -231,19 +265,7 @@ impl QuorumSpec {
     ) -> QuorumState {
         let mut state = QuorumState::Reached;
         for group in &self.groups {
-            let responses = group.count_responses(&responded);
-            let failures = group
-                .members
-                .iter()
-                .filter(|&&node| !responded(node, group.regional) && failed(node, group.regional))
-                .count();
-            if responses >= group.need {
-                continue;
-            }
-            if group.members.len() - failures < group.need {
-                return QuorumState::Unreachable;
-            }
-            state = QuorumState::Pending;
+            state = state.and(group.quorum_state(&responded, &failed));
         }
         state
     }
@@ -475,6 +497,21 @@ mod tests {
             some("r=2 of 3 and 2 of 2, by region")
         );
         assert_eq!(describe(Quorum::Count(0)), None);
+    }
+
+    #[test]
+    fn a_quorum_can_have_hundreds_of_replicas() {
+        let regions: Vec<u16> = (0..300).map(|node| node % 3).collect();
+        let nodes: Vec<u64> = (0..300).collect();
+        for (quorum, needed) in [(Quorum::Majority, 151), (Quorum::Each, 153)] {
+            let after = |count: usize| state(quorum, &regions, &nodes[..count], &[]);
+            assert_eq!(after(needed - 1), QuorumState::Pending);
+            assert_eq!(after(needed), QuorumState::Reached);
+            assert_eq!(
+                state(quorum, &regions, &[], &nodes[..150]),
+                QuorumState::Unreachable
+            );
+        }
     }
 
     #[test]

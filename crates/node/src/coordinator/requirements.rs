@@ -305,29 +305,27 @@ impl<'a> QuorumRequirements<'a> {
 /// Returns the quorums and options of a write to these keys. If their buckets have different
 /// defaults, the write must satisfy all of them.
 pub(crate) fn write_requirements<'a>(
-    targets: impl Iterator<Item = &'a KeyTarget>,
+    mut targets: impl Iterator<Item = &'a KeyTarget>,
     options: &Options,
     session: Option<&Arc<Session>>,
 ) -> Result<WriteRequirements, Rejection> {
-    let mut buckets = BTreeSet::new();
-    let mut combined: Option<WriteRequirements> = None;
+    let requirements_for = |target: &KeyTarget| {
+        target.policy.placement.check_writable(&target.bucket)?;
+        QuorumRequirements::new(target, options, session).write()
+    };
+    let first = targets.next().expect("a write has keys");
+    let mut combined = requirements_for(first)?;
+    let mut other_buckets = BTreeSet::new();
     for target in targets {
-        if !buckets.insert(target.id) {
+        if target.id == first.id || !other_buckets.insert(target.id) {
             continue;
         }
-        target.policy.placement.check_writable(&target.bucket)?;
-        let requirements = QuorumRequirements::new(target, options, session).write()?;
-        combined = Some(match combined {
-            None => requirements,
-            Some(combined) => WriteRequirements {
-                w: combined.w.and(requirements.w),
-                pw: combined.pw.and(requirements.pw),
-                dw: combined.dw.and(requirements.dw),
-                sloppy: combined.sloppy && requirements.sloppy,
-                durable: combined.durable || requirements.durable,
-                ..combined
-            },
-        });
+        let requirements = requirements_for(target)?;
+        combined.w = combined.w.and(requirements.w);
+        combined.pw = combined.pw.and(requirements.pw);
+        combined.dw = combined.dw.and(requirements.dw);
+        combined.sloppy &= requirements.sloppy;
+        combined.durable |= requirements.durable;
     }
-    Ok(combined.expect("a write has keys"))
+    Ok(combined)
 }
