@@ -42,8 +42,8 @@ impl Coordinator {
         placement.check_readable(&target.bucket)?;
         check_readable(cx, &target, &requirements)?;
         // This node comes first, because reading its own record costs no message.
-        let mut candidates = vec![cx.config.me];
-        candidates.extend(cx.rank_replicas(replicas, RpcKind::Read));
+        let peers = cx.rank_replicas(replicas, RpcKind::Read);
+        let candidates = std::iter::once(cx.config.me).chain(peers);
         // The pre-read of an exclusive write prefers primaries, because a fallback lacks the
         // previous owner's writes.
         let needs_primaries =

@@ -18,11 +18,10 @@ pub(crate) struct Hedge {
 impl ReadState {
     /// The nodes whose replies are outstanding, and when each was queried.
     pub(crate) fn pending_queries(&self) -> impl Iterator<Item = (NodeId, Time)> {
-        let attempts = self
-            .attempts
+        self.slots
             .iter()
-            .map(|(node, attempt)| (*node, attempt.at));
-        attempts.filter(|(node, _)| self.awaits(*node))
+            .filter(|(_, slot)| slot.is_awaited())
+            .filter_map(|(node, slot)| Some((node, slot.attempt.as_ref()?.at)))
     }
 
     /// The primaries that were not queried.
@@ -65,11 +64,7 @@ impl ReadState {
             node: Some(node),
         };
         self.candidates.retain(|candidate| *candidate != node);
-        let in_doubt = self
-            .replies
-            .values()
-            .any(|reply| matches!(reply, ReadReply::Lost))
-            || !self.replies_agree();
+        let in_doubt = self.slots.has_lost_replica() || !self.replies_agree();
         self.query(now, node, self.accepts_digests() && !in_doubt)
     }
 
@@ -79,12 +74,12 @@ impl ReadState {
             return false;
         };
         if !matches!(
-            self.replies.get(&hedge),
+            self.slots.reply(hedge),
             Some(ReadReply::Digest(_) | ReadReply::Record(_))
         ) {
             return false;
         }
-        let Some(hedged_at) = self.attempts.get(&hedge).map(|attempt| attempt.at) else {
+        let Some(hedged_at) = self.slots.attempt(hedge).map(|attempt| attempt.at) else {
             return false;
         };
         self.pending_queries().any(|(_, at)| at < hedged_at)

@@ -2,10 +2,10 @@
 
 mod hedge;
 mod session_guarantees;
+mod slots;
 mod stale_hints;
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
@@ -14,36 +14,17 @@ use quorate_protocol::{QuorumFailureCause, QuorumTimeout, Rejection, RequestId, 
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::{FallbackAssignments, choose_fallback};
-use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, ReplicaNode};
+use crate::cluster::quorum::{
+    PerReplica, QuorumFailure, QuorumShortfall, QuorumState, ReplicaNode,
+};
 use crate::cluster::target::KeyTarget;
 use crate::coordinator::Timer;
 use crate::coordinator::requirements::ReadRequirements;
 use crate::replica::read::LocalCopy;
 use crate::replica::read::cached::SpeculativeReplies;
-use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// A replica's reply.
-#[derive(Debug)]
-enum ReadReply {
-    Digest(Digest),
-    Record(Record),
-    /// The replica rejected the query or became unreachable.
-    Lost,
-}
-
-/// A replica that was queried for its record or digest.
-#[derive(Clone, Debug)]
-struct ReadAttempt {
-    /// Whether the latest query requested the full record.
-    whole: bool,
-    /// The time of the latest query, which may be a record request that followed a digest request.
-    at: Time,
-    /// The dots of the hints received before the latest query. See `stale_hints`.
-    hinted_dots: DotSet,
-    /// How often the replica was queried again because it lacked a value found in a hint.
-    repeats: u32,
-}
+use slots::{ReadAttempt, ReadReply, ReadSlot, ReadSlots};
 
 /// The purpose of a read.
 #[derive(Clone, Debug)]
@@ -109,22 +90,14 @@ pub(crate) struct ReadState {
     /// This node's own record. If set, replicas with an identical record do not send theirs.
     pub(crate) local_copy: Option<LocalCopy>,
     /// The replicas that were not queried yet, best first.
-    candidates: Vec<NodeId>,
+    candidates: PerReplica<NodeId>,
     /// All primaries, in preference list order.
-    primaries: Vec<ReplicaNode>,
+    primaries: PerReplica<ReplicaNode>,
     /// The reachable fallbacks, in preference list order.
     reachable_fallbacks: Vec<ReplicaNode>,
     /// The fallbacks that were queried.
     fallbacks: FallbackAssignments,
-    attempts: SmallMap<NodeId, ReadAttempt>,
-    replies: SmallMap<NodeId, ReadReply>,
-    /// Cached digests of the records in `replies`, which are expensive for large records.
-    record_digests: SmallMap<NodeId, Digest>,
-    /// Per replica, the queried dots that it once stored but no longer has. The queried dots come
-    /// from the session or from hints.
-    removed: SmallMap<NodeId, DotSet>,
-    /// The disconnected primaries. Reads are idempotent, so they can be retried after a reconnect.
-    disconnected: BTreeSet<NodeId>,
+    slots: ReadSlots,
     hedge: hedge::Hedge,
     /// The client's session history.
     guarantees: session_guarantees::SessionGuarantees,
@@ -161,11 +134,11 @@ impl ReadState {
     pub(crate) fn new(
         target: KeyTarget,
         requirements: ReadRequirements,
-        candidates: Vec<NodeId>,
+        candidates: impl Iterator<Item = NodeId>,
         purpose: ReadPurpose,
     ) -> Self {
         // A local quorum neither queries replicas in other regions nor waits for them.
-        let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|node| {
+        let (candidates, elsewhere): (PerReplica<_>, _) = candidates.partition(|node| {
             requirements.r.counts_towards_quorum(*node)
                 || requirements.pr.counts_towards_quorum(*node)
         });
@@ -180,14 +153,10 @@ impl ReadState {
             speculative: None,
             local_copy: None,
             candidates,
-            primaries: Vec::new(),
+            primaries: PerReplica::new(),
             reachable_fallbacks: Vec::new(),
             fallbacks: FallbackAssignments::default(),
-            attempts: SmallMap::new(),
-            replies: SmallMap::new(),
-            record_digests: SmallMap::new(),
-            removed: SmallMap::new(),
-            disconnected: BTreeSet::new(),
+            slots: ReadSlots::default(),
             hedge: hedge::Hedge::default(),
             guarantees,
             timer: None,
@@ -197,7 +166,7 @@ impl ReadState {
 
     /// Lets these reachable fallbacks replace primaries that do not respond.
     pub(crate) fn set_fallbacks(&mut self, primaries: &[ReplicaNode], fallbacks: Vec<ReplicaNode>) {
-        self.primaries = primaries.to_vec();
+        self.primaries = PerReplica::from_slice(primaries);
         self.reachable_fallbacks = fallbacks;
     }
 
@@ -213,16 +182,16 @@ impl ReadState {
 
     /// The replicas that were queried.
     pub(crate) fn contacted(&self) -> Vec<NodeId> {
-        self.attempts.keys().copied().collect()
+        self.slots.attempts().map(|(node, _)| node).collect()
     }
 
     /// Handles a replica's digest.
     pub(crate) fn on_digest(&mut self, node: NodeId, digest: Digest) {
-        if self.attempts.contains_key(&node) {
+        if let Some(slot) = self.slots.get_mut(node)
+            && slot.attempt.is_some()
+        {
             self.speculative.take_if(|replies| replies.digest != digest);
-            self.replies
-                .entry(node)
-                .or_insert(ReadReply::Digest(digest));
+            slot.reply.get_or_insert(ReadReply::Digest(digest));
         }
     }
 
@@ -235,18 +204,17 @@ impl ReadState {
         removed: DotSet,
         repeats: u32,
     ) {
-        if self
-            .attempts
-            .get(&node)
-            .is_some_and(|attempt| attempt.repeats == repeats)
+        if let Some(slot) = self.slots.get_mut(node)
+            && let Some(attempt) = &slot.attempt
+            && attempt.repeats == repeats
         {
             // Another replica may have the same dots, and also the data that this record lacks.
             let digest = compared_digest(&record);
             self.speculative
                 .take_if(|replies| replies.digest != digest || self.fallbacks.contains(node));
-            self.record_digests.insert(node, digest);
-            self.replies.insert(node, ReadReply::Record(record));
-            self.removed.insert(node, removed);
+            slot.reply = Some(ReadReply::Record(record));
+            slot.record_digest = Some(digest);
+            slot.removed = removed;
         }
     }
 
@@ -254,17 +222,19 @@ impl ReadState {
     pub(crate) fn on_disconnect(&mut self, node: NodeId) {
         self.mark_failed(node);
         if self.is_lost(node) && !self.fallbacks.contains(node) {
-            self.disconnected.insert(node);
+            self.slots.get_or_insert(node).is_disconnected = true;
         }
     }
 
     /// Makes a reconnected node eligible again, unless it has already replied or rejected.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) {
-        if self.disconnected.remove(&node) && self.is_lost(node) {
-            self.replies.remove(&node);
-            self.attempts.remove(&node);
+        if let Some(slot) = self.slots.get_mut(node) {
+            if slot.is_disconnected && slot.is_lost() {
+                *slot = ReadSlot::default();
+            }
+            slot.is_disconnected = false;
         }
-        let is_new = !self.attempts.contains_key(&node) && !self.candidates.contains(&node);
+        let is_new = self.slots.attempt(node).is_none() && !self.candidates.contains(&node);
         if is_new
             && (self.requirements.r.counts_towards_quorum(node)
                 || self.requirements.pr.counts_towards_quorum(node))
@@ -275,31 +245,35 @@ impl ReadState {
 
     /// Whether the read could still succeed if all lost primaries reconnected.
     pub(crate) fn may_wait_for_reconnect(&self) -> bool {
-        let rejected = |n: NodeId| self.is_lost(n) && !self.disconnected.contains(&n);
+        let rejected = |n: NodeId| {
+            self.slots
+                .get(n)
+                .is_some_and(|slot| slot.is_lost() && !slot.is_disconnected)
+        };
         let r = self
             .fallbacks
             .quorum_state(&self.requirements.r, |_| false, rejected);
         let pr = self.requirements.pr.quorum_state(|_| false, rejected);
-        !self.disconnected.is_empty() && r.and(pr) != QuorumState::Unreachable
+        let has_disconnected = self.slots.iter().any(|(_, slot)| slot.is_disconnected);
+        has_disconnected && r.and(pr) != QuorumState::Unreachable
     }
 
     fn is_lost(&self, node: NodeId) -> bool {
-        matches!(self.replies.get(&node), Some(ReadReply::Lost))
+        self.slots.get(node).is_some_and(ReadSlot::is_lost)
     }
 
     /// Whether `node` was queried, and has neither rejected the query nor disconnected.
     fn may_respond(&self, node: NodeId) -> bool {
-        self.attempts.contains_key(&node) && !self.is_lost(node)
+        self.slots.get(node).is_some_and(ReadSlot::may_respond)
     }
 
     /// Records that a replica has rejected the query or disconnected. Its earlier record still
     /// counts, unless it was queried again because of a hint. Its earlier digest counts only if the
     /// full record was not requested afterwards.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
-        let entry = self.replies.entry(node).or_insert(ReadReply::Lost);
-        let awaits_record = self.attempts.get(&node).is_some_and(|a| a.whole);
-        if matches!(entry, ReadReply::Digest(_)) && awaits_record {
-            *entry = ReadReply::Lost;
+        let slot = self.slots.get_or_insert(node);
+        if slot.reply.is_none() || slot.is_awaited() {
+            slot.reply = Some(ReadReply::Lost);
         }
     }
 
@@ -320,18 +294,17 @@ impl ReadState {
             return self.query_hint_holders(now);
         }
         let mut queries = Vec::new();
-        if !self.replies_agree() && self.needs_records() {
+        if self.needs_records() && !self.replies_agree() {
             // On a mismatch, *every* replica that sent only a digest must send its record, even if
             // its digest matches a received record: it may hold a tombstone for a value that is
             // still live on a third replica.
             let digests: Vec<NodeId> = self
-                .replies
+                .slots
                 .iter()
-                .filter(|(node, reply)| {
-                    matches!(reply, ReadReply::Digest(_))
-                        && self.attempts.get(node).is_some_and(|a| !a.whole)
+                .filter(|(_, slot)| {
+                    matches!(slot.reply, Some(ReadReply::Digest(_))) && !slot.is_record_requested()
                 })
-                .map(|(node, _)| *node)
+                .map(|(node, _)| node)
                 .collect();
             for node in digests {
                 queries.push(self.query(now, node, false));
@@ -348,12 +321,8 @@ impl ReadState {
                 continue;
             }
             let node = self.candidates.remove(0);
-            let is_first = self.attempts.is_empty() && self.speculative.is_none();
-            let in_doubt = self
-                .replies
-                .values()
-                .any(|reply| matches!(reply, ReadReply::Lost))
-                || self.needs_records();
+            let is_first = self.slots.attempts().next().is_none() && self.speculative.is_none();
+            let in_doubt = self.slots.has_lost_replica() || self.needs_records();
             let digest_suffices = self.accepts_digests() && !self.has_truncated_session();
             queries.push(self.query(now, node, digest_suffices && !is_first && !in_doubt));
         }
@@ -382,10 +351,12 @@ impl ReadState {
 
     /// The records that have arrived, from primaries and fallbacks.
     fn records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
-        self.replies.iter().filter_map(|(node, reply)| match reply {
-            ReadReply::Record(record) => Some((*node, record)),
-            _ => None,
-        })
+        self.slots
+            .replies()
+            .filter_map(|(node, reply)| match reply {
+                ReadReply::Record(record) => Some((node, record)),
+                _ => None,
+            })
     }
 
     /// The records of primaries that have arrived.
@@ -404,30 +375,27 @@ impl ReadState {
 
     /// Whether a primary has responded. An incomplete vnode rejects all reads, so it never counts.
     pub(crate) fn has_primary(&self) -> bool {
-        self.replies.iter().any(|(node, reply)| {
-            !matches!(reply, ReadReply::Lost) && !self.fallbacks.contains(*node)
+        self.slots.replies().any(|(node, reply)| {
+            !matches!(reply, ReadReply::Lost) && !self.fallbacks.contains(node)
         })
     }
 
     /// Marks a replica as queried, and returns the query.
     fn query(&mut self, now: Time, node: NodeId, digest_only: bool) -> ReplicaQuery {
         let digest_only = digest_only || self.is_looking_for_ttl();
-        let repeats = self
-            .attempts
-            .get(&node)
-            .map_or(0, |attempt| attempt.repeats);
         let hinted_dots = if self.fallbacks.contains(node) {
             DotSet::new()
         } else {
             self.hinted_dots()
         };
-        let attempt = ReadAttempt {
+        let slot = self.slots.get_or_insert(node);
+        let repeats = slot.attempt.as_ref().map_or(0, |attempt| attempt.repeats);
+        slot.attempt = Some(ReadAttempt {
             whole: !digest_only,
             at: now,
             hinted_dots: hinted_dots.clone(),
             repeats,
-        };
-        self.attempts.insert(node, attempt);
+        });
         ReplicaQuery {
             node,
             digest_only,
@@ -478,7 +446,7 @@ impl ReadState {
     /// The state of the read's quorums, without regard to session guarantees.
     fn reply_state(&self) -> QuorumState {
         let agreed = self.replies_agree();
-        let has_replied = |n: NodeId| match self.replies.get(&n) {
+        let has_replied = |n: NodeId| match self.slots.reply(n) {
             Some(ReadReply::Record(_)) => true,
             Some(ReadReply::Digest(_)) => agreed,
             _ => false,
@@ -498,8 +466,8 @@ impl ReadState {
         match self.reply_state() {
             QuorumState::Reached => self.session_state(),
             QuorumState::Pending
-                if self.state_if_all_respond() != QuorumState::Reached
-                    && self.candidates.is_empty() =>
+                if self.candidates.is_empty()
+                    && self.state_if_all_respond() != QuorumState::Reached =>
             {
                 QuorumState::Unreachable
             }
@@ -529,17 +497,17 @@ impl ReadState {
     /// Whether all replies have the same values, and at least one of them is a full record. In the
     /// search for a first TTL, replies also agree if none of them has one.
     fn replies_agree(&self) -> bool {
-        self.is_looking_for_ttl() || (self.has_result() && self.digests().len() == 1)
+        self.is_looking_for_ttl() || (self.has_result() && !self.has_digest_mismatch())
     }
 
     /// Whether more records are needed: the replies differ, or no record is received or in flight.
     fn needs_records(&self) -> bool {
         let outstanding_record = self
-            .attempts
+            .slots
             .iter()
-            .any(|(node, attempt)| attempt.whole && !self.replies.contains_key(node));
-        self.digests().len() > 1
-            || (!self.has_result() && !outstanding_record && !self.replies.is_empty())
+            .any(|(_, slot)| slot.is_record_requested() && slot.reply.is_none());
+        let has_replies = self.slots.replies().next().is_some();
+        has_replies && (self.has_digest_mismatch() || (!outstanding_record && !self.has_result()))
     }
 
     /// Whether speculative replies or a received record can serve as the response. A fallback's
@@ -551,34 +519,32 @@ impl ReadState {
                 .any(|(node, record)| !record.is_empty() || !self.fallbacks.contains(node))
     }
 
-    /// The distinct digests of all replies.
-    fn digests(&self) -> BTreeSet<Digest> {
-        self.replies
-            .iter()
-            .filter_map(|(node, reply)| match reply {
-                ReadReply::Digest(digest) => Some(*digest),
-                ReadReply::Record(record)
-                    if record.is_empty() && self.fallbacks.contains(*node) =>
+    /// Whether the digests of the replies differ, including that of the speculative replies.
+    fn has_digest_mismatch(&self) -> bool {
+        let mut expected = self.speculative.as_ref().map(|replies| replies.digest);
+        for (node, slot) in self.slots.iter() {
+            let digest = match &slot.reply {
+                Some(ReadReply::Digest(digest)) => Some(*digest),
+                Some(ReadReply::Record(record))
+                    if record.is_empty() && self.fallbacks.contains(node) =>
                 {
                     None
                 }
-                ReadReply::Record(_) => self.record_digests.get(node).copied(),
-                ReadReply::Lost => None,
-            })
-            .chain(self.speculative.as_ref().map(|replies| replies.digest))
-            .collect()
+                Some(ReadReply::Record(_)) => slot.record_digest,
+                Some(ReadReply::Lost) | None => None,
+            };
+            if let Some(digest) = digest
+                && *expected.get_or_insert(digest) != digest
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether a reply of `node` is outstanding.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
-        matches!(
-            (self.attempts.get(&node), self.replies.get(&node)),
-            (Some(_), None)
-                | (
-                    Some(ReadAttempt { whole: true, .. }),
-                    Some(ReadReply::Digest(_))
-                )
-        )
+        self.slots.get(node).is_some_and(ReadSlot::is_awaited)
     }
 
     /// Merges the records of the replicas. Call this once the quorum is reached. The record may be
@@ -604,17 +570,13 @@ impl ReadState {
         // Also skip repair if the read ignored part of a hint. Otherwise, repair could send a value
         // without the tombstones of the values that it replaced. Hinted handoff delivers the value
         // together with those tombstones.
-        if self.digests().len() > 1 && !ignores_part {
-            for (node, reply) in &self.replies {
-                // Fallbacks are not repaired, because a hint is not their own data.
-                if let ReadReply::Record(record) = reply
-                    && !self.fallbacks.contains(*node)
-                {
-                    let missing =
-                        merged.read_repair_for(record, self.records().map(|(_, other)| other));
-                    if !missing.is_empty() {
-                        repairs.push((*node, missing));
-                    }
+        if self.has_digest_mismatch() && !ignores_part {
+            // Fallbacks are not repaired, because a hint is not their own data.
+            for (node, record) in self.primary_records() {
+                let missing =
+                    merged.read_repair_for(record, self.records().map(|(_, other)| other));
+                if !missing.is_empty() {
+                    repairs.push((node, missing));
                 }
             }
         }
@@ -626,7 +588,7 @@ impl ReadState {
 
     /// Describes how far the read falls short of `r` or `pr`.
     pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
-        let has_replied = |n: NodeId| !matches!(self.replies.get(&n), None | Some(ReadReply::Lost));
+        let has_replied = |n: NodeId| !matches!(self.slots.reply(n), None | Some(ReadReply::Lost));
         self.requirements
             .r
             .shortfall(|n, regional| {
@@ -653,10 +615,10 @@ impl ReadState {
             return Response::Rejected(rejection.clone());
         }
         let replies: Vec<NodeId> = self
-            .replies
-            .iter()
+            .slots
+            .replies()
             .filter(|(_, reply)| !matches!(reply, ReadReply::Lost))
-            .map(|(node, _)| *node)
+            .map(|(node, _)| node)
             .collect();
         let primaries = replies
             .iter()

@@ -13,7 +13,7 @@ use super::{ReadReply, ReadState, ReplicaQuery};
 use quorate_causal::{DotSet, Record};
 use quorate_ring::NodeId;
 
-use crate::cluster::quorum::{QuorumState, ReplicaNode};
+use crate::cluster::quorum::{PerReplica, QuorumState, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::replica::session::{Session, live_dots, tracked_dots};
 use crate::time::Time;
@@ -23,7 +23,7 @@ use crate::time::Time;
 pub(super) struct SessionGuarantees {
     /// Replicas that do not count towards the read's quorum, such as those in other regions with a
     /// local quorum.
-    elsewhere: Vec<NodeId>,
+    elsewhere: PerReplica<NodeId>,
     /// The fallbacks whose hints the read must fetch, because the session history was truncated.
     hint_holders: Vec<ReplicaNode>,
     /// Whether further replicas were queried because of the session.
@@ -34,7 +34,7 @@ impl SessionGuarantees {
     pub(super) fn new(
         target: &KeyTarget,
         session: Option<&Session>,
-        elsewhere: Vec<NodeId>,
+        elsewhere: PerReplica<NodeId>,
     ) -> Self {
         let truncated = session.filter(|session| session.is_truncated());
         let holders = truncated.iter().flat_map(|session| session.hint_holders());
@@ -67,7 +67,7 @@ impl ReadState {
         placement
             .readers(self.target.vnode.partition)
             .iter()
-            .all(|replica| match self.replies.get(&replica.node) {
+            .all(|replica| match self.slots.reply(replica.node) {
                 Some(ReadReply::Record(_)) => true,
                 Some(ReadReply::Digest(_)) => self.replies_agree(),
                 Some(ReadReply::Lost) | None => false,
@@ -83,11 +83,7 @@ impl ReadState {
         // If all replies agree and one is a digest, no value is missing, because a replica that
         // lacks a session value always sends its full record. If the replies differ, a digest
         // proves nothing.
-        let has_digest = self
-            .replies
-            .values()
-            .any(|reply| matches!(reply, ReadReply::Digest(_)));
-        if has_digest && self.replies_agree() {
+        if self.slots.has_digest_reply() && self.replies_agree() {
             let record = self.records().find(|(_, record)| !record.is_empty());
             return record.map_or_else(DotSet::new, |(_, record)| {
                 session.values_with_stale_expiry(record)
@@ -111,8 +107,8 @@ impl ReadState {
             || (self.guarantees.has_escalated && !self.has_pending_replies())
         {
             let reports = primaries.iter().map(|node| {
-                let report = self.removed.get(node);
-                report.cloned().unwrap_or_default()
+                let slot = self.slots.get(*node);
+                slot.map_or_else(DotSet::new, |slot| slot.removed.clone())
             });
             // While some primaries have not replied, a value counts as deleted only if every reply
             // reports it as removed. Tombstones are purged only after all replicas have seen the
@@ -140,7 +136,10 @@ impl ReadState {
 
     /// Returns further replicas to query for the missing values, once the quorum has replied.
     pub(super) fn query_for_session(&mut self, now: Time) -> Vec<ReplicaQuery> {
-        if self.reply_state() != QuorumState::Reached || !self.is_behind_session() {
+        if self.requirements.session.is_none()
+            || self.reply_state() != QuorumState::Reached
+            || !self.is_behind_session()
+        {
             return Vec::new();
         }
         self.guarantees.has_escalated = true;
@@ -179,7 +178,7 @@ impl ReadState {
             .guarantees
             .hint_holders
             .iter()
-            .all(|holder| matches!(self.replies.get(&holder.node), Some(ReadReply::Record(_))))
+            .all(|holder| matches!(self.slots.reply(holder.node), Some(ReadReply::Record(_))))
     }
 
     /// Queries the fallbacks whose hints the session needs, unless they were already queried.
@@ -193,7 +192,7 @@ impl ReadState {
             return Vec::new();
         };
         let mut holders = self.guarantees.hint_holders.clone();
-        holders.retain(|holder| !self.attempts.contains_key(&holder.node));
+        holders.retain(|holder| self.slots.attempt(holder.node).is_none());
         holders
             .into_iter()
             .map(|holder| self.query_fallback_for_primary(now, holder, primary))
@@ -227,10 +226,7 @@ impl ReadState {
         let rules = self.target.policy.rules();
         let mut primaries = self.primary_records();
         if session.is_truncated()
-            && !self
-                .replies
-                .values()
-                .any(|reply| matches!(reply, ReadReply::Digest(_)))
+            && !self.slots.has_digest_reply()
             && primaries.all(|(_, returned)| returned == record)
         {
             return session.after_converged_read(rules, record, now_ms);
@@ -246,7 +242,7 @@ impl ReadState {
     }
 
     fn has_pending_replies(&self) -> bool {
-        self.attempts.keys().any(|node| self.awaits(*node))
+        self.slots.iter().any(|(_, slot)| slot.is_awaited())
     }
 
     /// Whether the session guarantees are met, for a read whose quorum has replied.

@@ -43,7 +43,7 @@ impl ReadState {
             let mut lacking = hinted.clone();
             lacking.subtract(&live_dots(record));
             lacking.subtract(record.tombstones());
-            if let Some(attempt) = self.attempts.get(node) {
+            if let Some(attempt) = self.slots.attempt(*node) {
                 lacking.subtract(&attempt.hinted_dots);
             }
             !lacking.is_empty()
@@ -54,8 +54,9 @@ impl ReadState {
             .map(|(node, _)| node)
             .collect();
         let queries = nodes.into_iter().map(|node| {
-            self.replies.remove(&node);
-            if let Some(attempt) = self.attempts.get_mut(&node) {
+            let slot = self.slots.get_or_insert(node);
+            slot.reply = None;
+            if let Some(attempt) = &mut slot.attempt {
                 attempt.repeats += 1;
             }
             self.query(now, node, false)
@@ -85,9 +86,9 @@ impl ReadState {
     /// Whether some primary once stored this dot, and no primary has it now.
     fn is_stale_hint(&self, dot: Dot) -> bool {
         self.primary_records().any(|(node, _)| {
-            self.removed
-                .get(&node)
-                .is_some_and(|dots| dots.contains(dot))
+            self.slots
+                .get(node)
+                .is_some_and(|slot| slot.removed.contains(dot))
         }) && !self
             .primary_records()
             .any(|(_, record)| record.find(dot).is_some())
