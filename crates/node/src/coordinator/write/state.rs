@@ -32,6 +32,38 @@ enum AckState {
     Failed,
 }
 
+/// What a write knows about one primary or fallback.
+#[derive(Clone, Copy, Debug, Default)]
+struct WriteSlot {
+    /// `None` until the node has reported.
+    ack: Option<AckState>,
+    /// How often the write was sent to the node as a replica.
+    attempts: u32,
+    /// Whether the node rejected the write because of a layout mismatch, or because it is
+    /// bootstrapping for a new layout. It may still accept a retry.
+    has_wrong_layout: bool,
+    /// Whether the node sends no acknowledgement, because it counts towards no quorum.
+    is_quiet: bool,
+    /// How often the node became a replica during this write, after an earlier role as a fallback
+    /// or former replica. See [`WriteState::mark_promoted_replicas`].
+    promotions: u32,
+    /// Whether the node has acknowledged the write in an earlier role. It has accepted the write's
+    /// token, even if it no longer stores the write.
+    has_confirmed: bool,
+    /// Whether the node was contacted as a replica, and then stopped being one.
+    has_left: bool,
+}
+
+impl WriteSlot {
+    fn is_contacted(self) -> bool {
+        self.attempts > 0
+    }
+
+    fn has_acknowledged(self) -> bool {
+        matches!(self.ack, Some(AckState::Written | AckState::Synced))
+    }
+}
+
 /// The sans-I/O quorum tally of one write.
 #[derive(Debug)]
 pub(crate) struct WriteState {
@@ -68,26 +100,11 @@ pub(crate) struct WriteState {
     pub(crate) lock_outcome: Option<Box<LockOutcome>>,
     /// The cause of the replicas' rejections, if any.
     pub(crate) rejected_for: Option<QuorumFailureCause>,
-    /// The acknowledgement state of each node that has reported.
-    acks: SmallMap<NodeId, AckState>,
-    /// The number of attempts per contacted replica.
-    contacted: SmallMap<NodeId, u32>,
-    /// The contacted nodes that rejected the write because of a layout mismatch, or because they
-    /// are bootstrapping for a new layout. They may still accept a retry.
-    wrong_layout: BTreeSet<NodeId>,
-    /// The contacted nodes that send no acknowledgement, because they count towards no quorum.
-    quiet: BTreeSet<NodeId>,
+    /// One slot per node that was contacted or has failed.
+    slots: SmallMap<NodeId, WriteSlot>,
     pub(crate) relays: RelayAssignments,
     /// When to retry the replicas that rejected the write temporarily.
     pub(crate) resend_at: Option<Time>,
-    /// Nodes that became replicas during this write, after an earlier role as a fallback or former
-    /// replica, and how often. See [`WriteState::mark_promoted_replicas`].
-    promotions: SmallMap<NodeId, u32>,
-    /// The nodes that have acknowledged the write in an earlier role. They have accepted its
-    /// token, even if they no longer store it.
-    confirmed: BTreeSet<NodeId>,
-    /// Nodes that were contacted as replicas, and then stopped being replicas.
-    left: BTreeSet<NodeId>,
 }
 
 /// One key of a write.
@@ -153,16 +170,23 @@ impl WriteState {
             fencing_token: None,
             lock_outcome: None,
             rejected_for: None,
-            acks: SmallMap::new(),
-            contacted: SmallMap::new(),
-            wrong_layout: BTreeSet::new(),
-            quiet: BTreeSet::new(),
+            slots: SmallMap::new(),
             relays: RelayAssignments::default(),
             resend_at: None,
-            promotions: SmallMap::new(),
-            confirmed: BTreeSet::new(),
-            left: BTreeSet::new(),
         }
+    }
+
+    /// Returns a node's slot, which is blank if the write has not involved the node.
+    fn slot(&self, node: NodeId) -> WriteSlot {
+        self.slots.get(&node).copied().unwrap_or_default()
+    }
+
+    fn slot_mut(&mut self, node: NodeId) -> &mut WriteSlot {
+        self.slots.entry(node).or_default()
+    }
+
+    fn ack(&self, node: NodeId) -> Option<AckState> {
+        self.slots.get(&node)?.ack
     }
 
     /// The first N nodes of the preference list, in all live layouts.
@@ -173,9 +197,10 @@ impl WriteState {
 
     /// Records that the write is sent to a replica, which will acknowledge it.
     pub(crate) fn mark_sent(&mut self, node: NodeId) {
-        *self.contacted.entry(node).or_default() += 1;
-        self.wrong_layout.remove(&node);
-        self.quiet.remove(&node);
+        let slot = self.slot_mut(node);
+        slot.attempts += 1;
+        slot.has_wrong_layout = false;
+        slot.is_quiet = false;
     }
 
     /// Adds a primary to the fan-out, and returns its delivery options. A replica that counts
@@ -189,7 +214,7 @@ impl WriteState {
         let is_awaited = needs_ack(&node) || forward_to.iter().any(needs_ack);
         self.mark_sent(node);
         if !is_awaited {
-            self.quiet.insert(node);
+            self.slot_mut(node).is_quiet = true;
         }
         Route {
             may_wait: !is_awaited,
@@ -201,16 +226,17 @@ impl WriteState {
 
     /// The replicas from which an acknowledgement was requested.
     pub(crate) fn contacted(&self) -> Vec<NodeId> {
-        let contacted = self.contacted.keys().copied();
-        contacted
-            .filter(|node| !self.quiet.contains(node))
+        self.slots
+            .iter()
+            .filter(|(_, slot)| slot.is_contacted() && !slot.is_quiet)
+            .map(|(node, _)| *node)
             .collect()
     }
 
     /// Returns the relays that have not replied, and that serve a replica whose acknowledgement is
     /// required and still pending.
     pub(crate) fn awaited_relays(&self) -> BTreeSet<NodeId> {
-        let is_pending = |node: &NodeId| !self.acks.contains_key(node);
+        let is_pending = |node: &NodeId| self.ack(*node).is_none();
         let is_awaited = |node| is_pending(&node) && self.requirements.needs_ack_from(node);
         self.relays
             .relays_for(is_awaited)
@@ -220,34 +246,36 @@ impl WriteState {
 
     /// Detaches a replica from its relay. Returns whether it may still be missing the write.
     pub(crate) fn detach_from_relay(&mut self, node: NodeId) -> bool {
-        self.relays.remove(node) && !self.acks.contains_key(&node)
+        self.relays.remove(node) && self.ack(node).is_none()
     }
 
     /// Whether a replica was contacted and needs no retry. A retry is needed after a layout
     /// mismatch, or if the write was sent asynchronously and now requires the replica's
     /// acknowledgement.
     pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
-        let is_silent = self.quiet.contains(&node) && self.requirements.needs_ack_from(node);
-        self.contacted.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
+        let slot = self.slot(node);
+        let is_silent = slot.is_quiet && self.requirements.needs_ack_from(node);
+        slot.is_contacted() && !slot.has_wrong_layout && !is_silent
     }
 
     /// Records a layout-mismatch rejection. The replica may accept the write once layouts converge.
     pub(crate) fn on_wrong_layout(&mut self, node: NodeId) {
-        if self.contacted.contains_key(&node) && !self.acks.contains_key(&node) {
-            self.wrong_layout.insert(node);
+        if let Some(slot) = self.slots.get_mut(&node)
+            && slot.is_contacted()
+            && slot.ack.is_none()
+        {
+            slot.has_wrong_layout = true;
         }
     }
 
     /// Whether the replica awaits a retry after a layout mismatch.
     pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
-        self.wrong_layout.contains(&node)
+        self.slot(node).has_wrong_layout
     }
 
     /// Whether a replica has exhausted its attempts.
     pub(crate) fn has_exhausted_attempts(&self, node: NodeId, attempts_max: u32) -> bool {
-        self.contacted
-            .get(&node)
-            .is_some_and(|attempts| *attempts >= attempts_max)
+        self.slot(node).attempts >= attempts_max
     }
 
     /// Updates the state after a layout change, given the current `replicas`.
@@ -259,43 +287,45 @@ impl WriteState {
     /// The same applies to a node that stopped being a replica and became one again, because it has
     /// deleted the write in the meantime.
     pub(crate) fn mark_promoted_replicas(&mut self, replicas: &[NodeId]) {
-        let contacted = self.contacted.keys().filter(|n| !replicas.contains(n));
-        let former_replicas = contacted.filter(|n| !self.fallbacks.contains(**n));
-        self.left.extend(former_replicas);
-        for node in replicas {
-            if self.fallbacks.remove(*node) | self.left.remove(node) {
-                self.confirmed
-                    .extend(self.has_acknowledged(*node).then_some(*node));
-                *self.promotions.entry(*node).or_default() += 1;
-                self.acks.remove(node);
-                self.contacted.remove(node);
+        for (node, slot) in self.slots.iter_mut() {
+            slot.has_left |=
+                slot.is_contacted() && !replicas.contains(node) && !self.fallbacks.contains(*node);
+        }
+        for &node in replicas {
+            let was_fallback = self.fallbacks.remove(node);
+            if was_fallback || self.slot(node).has_left {
+                let slot = self.slot_mut(node);
+                slot.has_left = false;
+                slot.has_confirmed |= slot.has_acknowledged();
+                slot.promotions += 1;
+                slot.ack = None;
+                slot.attempts = 0;
             }
         }
     }
 
     /// How often a node has been promoted. This number identifies its current role.
     pub(crate) fn promotions(&self, node: NodeId) -> u32 {
-        self.promotions.get(&node).copied().unwrap_or(0)
+        self.slot(node).promotions
     }
 
     /// Records an acknowledgement that a node has sent before its promotion.
     pub(crate) fn mark_acknowledged_earlier(&mut self, node: NodeId) {
-        self.confirmed.insert(node);
+        self.slot_mut(node).has_confirmed = true;
     }
 
     /// Whether a node may serve as a fallback. A node contacted as a replica may not, because its
     /// acknowledgements for the write and for the hint would be indistinguishable.
     pub(crate) fn may_be_fallback(&self, node: NodeId) -> bool {
-        !self.fallbacks.contains(node)
-            && !self.contacted.contains_key(&node)
-            && self.promotions(node) == 0
+        let slot = self.slot(node);
+        !self.fallbacks.contains(node) && !slot.is_contacted() && slot.promotions == 0
     }
 
     /// Assigns a fallback to a primary, and waits for its acknowledgement.
     pub(crate) fn add_fallback(&mut self, fallback: ReplicaNode, primary: ReplicaNode) {
         self.fallbacks.add(fallback, primary);
         // A node that has reconnected during this write counts as failed until it is contacted.
-        self.acks.remove(&fallback.node);
+        self.slot_mut(fallback.node).ack = None;
     }
 
     /// Records the local replica's results, applied at `now_ms`.
@@ -344,11 +374,7 @@ impl WriteState {
 
     /// Whether a retry has sent this replica the CRDT items that the original deltas omitted.
     pub(crate) fn has_resent_chunks(&self, node: NodeId) -> bool {
-        self.omitted_items() > 0
-            && self
-                .contacted
-                .get(&node)
-                .is_some_and(|attempts| *attempts > 1)
+        self.omitted_items() > 0 && self.slot(node).attempts > 1
     }
 
     /// The message that replicates the trimmed deltas of all keys.
@@ -394,7 +420,7 @@ impl WriteState {
 
     /// Records that a node has acknowledged the write.
     pub(crate) fn mark_acknowledged(&mut self, node: NodeId, synced: bool) {
-        let ack = self.acks.entry(node).or_insert(AckState::Written);
+        let ack = self.slot_mut(node).ack.get_or_insert(AckState::Written);
         if synced {
             *ack = AckState::Synced;
         } else if *ack == AckState::Failed {
@@ -405,14 +431,15 @@ impl WriteState {
     /// Records that a node rejected the write or disconnected. An earlier acknowledgement still
     /// counts.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
-        self.acks.entry(node).or_insert(AckState::Failed);
+        self.slot_mut(node).ack.get_or_insert(AckState::Failed);
     }
 
     /// Marks the dead replicas as failed, because they are not contacted.
     pub(crate) fn mark_dead_as_failed(&mut self) {
         let placement = &self.target.policy.placement;
         for node in placement.dead_replicas(self.target.vnode.partition) {
-            self.acks.entry(node).or_insert(AckState::Failed);
+            let slot = self.slots.entry(node).or_default();
+            slot.ack.get_or_insert(AckState::Failed);
         }
     }
 
@@ -444,17 +471,15 @@ impl WriteState {
         // report its sync later.
         let dw = self.fallbacks.quorum_state(
             &self.requirements.dw,
-            |n| self.acks.get(&n) == Some(&AckState::Synced),
-            |n| {
-                let ack = self.acks.get(&n);
-                matches!(ack, Some(AckState::Written | AckState::Failed))
-            },
+            |n| self.ack(n) == Some(AckState::Synced),
+            |n| matches!(self.ack(n), Some(AckState::Written | AckState::Failed)),
         );
         w.and(pw).and(fence).and(dw).and(self.first_primary_state())
     }
 
     fn has_accepted_token(&self, node: NodeId) -> bool {
-        self.has_acknowledged(node) || self.confirmed.contains(&node)
+        let slot = self.slot(node);
+        slot.has_acknowledged() || slot.has_confirmed
     }
 
     /// Whether a primary has acknowledged the write, if it needs one (rule R9). The coordinator is
@@ -465,14 +490,14 @@ impl WriteState {
         }
         let mut primaries = self.contacted();
         primaries.retain(|node| !self.fallbacks.contains(*node));
-        let has_write = |node: &NodeId| match self.acks.get(node) {
+        let has_write = |node: &NodeId| match self.ack(*node) {
             Some(AckState::Synced) => true,
             Some(AckState::Written) => !self.requirements.durable,
             Some(AckState::Failed) | None => false,
         };
         if primaries.iter().any(has_write) {
             QuorumState::Reached
-        } else if primaries.iter().all(|node| self.acks.contains_key(node)) {
+        } else if primaries.iter().all(|node| self.ack(*node).is_some()) {
             QuorumState::Unreachable
         } else {
             QuorumState::Pending
@@ -511,7 +536,7 @@ impl WriteState {
     /// Describes how far the write falls short of `w`, `pw` or `dw`.
     pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
         let has_acked = |n| self.has_acknowledged(n);
-        let has_synced = |n: NodeId| self.acks.get(&n) == Some(&AckState::Synced);
+        let has_synced = |n: NodeId| self.ack(n) == Some(AckState::Synced);
         let WriteRequirements { w, pw, dw, .. } = &self.requirements;
         w.shortfall(|n, regional| {
             has_acked(n)
@@ -547,18 +572,17 @@ impl WriteState {
     /// The number of fallbacks with an outstanding hint acknowledgement.
     pub(crate) fn hints_outstanding(&self) -> usize {
         let contacted = self.fallbacks.nodes();
-        contacted.filter(|n| !self.acks.contains_key(n)).count()
+        contacted.filter(|n| self.ack(*n).is_none()).count()
     }
 
     /// Whether `node` has acknowledged the write.
     pub(crate) fn has_acknowledged(&self, node: NodeId) -> bool {
-        let ack = self.acks.get(&node);
-        matches!(ack, Some(AckState::Written | AckState::Synced))
+        self.slot(node).has_acknowledged()
     }
 
     /// Whether `node` will never acknowledge the write.
     pub(crate) fn has_failed(&self, node: NodeId) -> bool {
-        self.acks.get(&node) == Some(&AckState::Failed)
+        self.ack(node) == Some(AckState::Failed)
     }
 
     /// Builds the response for a bucket that was dropped during the write. The outcome is unknown,
@@ -578,15 +602,17 @@ impl WriteState {
     /// stored the write. The reported counts refer to `w`, or if that was met, to `pw` or `dw`.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         let acks = self
-            .acks
+            .slots
             .iter()
-            .filter(|(_, ack)| **ack != AckState::Failed);
+            .filter(|(_, slot)| slot.has_acknowledged());
         let stored = acks.clone().count() as u32;
         let primaries = acks
             .clone()
             .filter(|(n, _)| !self.fallbacks.contains(**n))
             .count() as u32;
-        let synced = acks.filter(|(_, ack)| **ack == AckState::Synced).count() as u32;
+        let synced = acks
+            .filter(|(_, slot)| slot.ack == Some(AckState::Synced))
+            .count() as u32;
         let w = self.requirements.w.needed();
         let pw = self
             .requirements
