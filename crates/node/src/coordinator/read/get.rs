@@ -24,7 +24,6 @@ use crate::replica::read::LocalCopy;
 use crate::replica::read::cached::SpeculativeReplies;
 use crate::replica::rows::KeyRef;
 use crate::replica::write::change::check_response_bytes;
-use crate::time::Time;
 
 impl Coordinator {
     /// Starts a quorum read of a key.
@@ -36,9 +35,8 @@ impl Coordinator {
         requirements: ReadRequirements,
         purpose: ReadPurpose,
     ) -> Result<RequestId, Rejection> {
-        let placement = target.policy.placement.clone();
-        let partition = target.vnode.partition;
-        let replicas = placement.readers(partition);
+        let placement = &target.policy.placement;
+        let replicas = placement.readers(target.vnode.partition);
         placement.check_readable(&target.bucket)?;
         check_readable(cx, &target, &requirements)?;
         // This node comes first, because reading its own record costs no message.
@@ -67,7 +65,7 @@ impl Coordinator {
     /// Sends the queries that a read currently needs, and completes the read if it has an outcome.
     pub(crate) fn advance_read(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
-        loop {
+        let state = loop {
             let Some((request_cx, read)) = self.read_request_mut(id) else {
                 return;
             };
@@ -79,7 +77,7 @@ impl Coordinator {
             }
             let queries = read.next_queries(now);
             if queries.is_empty() {
-                break;
+                break read.quorum_state();
             }
             let fallbacks = queries
                 .iter()
@@ -89,28 +87,29 @@ impl Coordinator {
                 request_cx.explain(|log| log.add_fallback(&cx.layouts, fallback, primary));
             }
             request_cx.explain(|log| log.record_queries(now, &queries));
-            let deadline = request_cx.deadline;
-            let target = read.target.clone();
-            self.send_queries(cx, id, deadline, &target, queries);
+            self.send_queries(cx, id, queries);
+        };
+        match state {
+            QuorumState::Pending => {}
+            QuorumState::Unreachable => self.on_read_unreachable(cx, id),
+            QuorumState::Reached => self.on_read_quorum(cx, id),
         }
+    }
+
+    /// Handles a read whose replicas cannot meet its quorum. It fails unless fallbacks, a newer
+    /// bucket generation or a reconnect can help.
+    fn on_read_unreachable(&mut self, cx: &mut NodeContext, id: RequestId) {
         let replaces_recovering = self.may_replace_recovering_primary(cx, id);
         let Some(read) = self.read_state_mut(id) else {
             return;
         };
-        match read.quorum_state() {
-            QuorumState::Pending => {}
-            QuorumState::Unreachable if read.should_enable_fallbacks(replaces_recovering) => {
-                allow_fallbacks(cx, read);
-                self.advance_read(cx, id);
-            }
-            QuorumState::Unreachable => {
-                let response = read.quorum_failure(QuorumFailure::Unreachable);
-                if !self.try_handle_newer_generation(cx, id) && !self.try_wait_for_reconnect(cx, id)
-                {
-                    self.finish(cx, id, response);
-                }
-            }
-            QuorumState::Reached => self.on_read_quorum(cx, id),
+        if read.should_enable_fallbacks(replaces_recovering) {
+            allow_fallbacks(cx, read);
+            return self.advance_read(cx, id);
+        }
+        let response = read.quorum_failure(QuorumFailure::Unreachable);
+        if !self.try_handle_newer_generation(cx, id) && !self.try_wait_for_reconnect(cx, id) {
+            self.finish(cx, id, response);
         }
     }
 
@@ -130,34 +129,28 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
-        deadline: Time,
-        target: &KeyTarget,
         queries: Vec<ReplicaQuery>,
     ) {
-        let now = cx.now;
-        let trace = self
-            .requests
-            .get(&id)
-            .and_then(|state| state.request_cx.trace);
-        let requirements = self.read_state(id).map(|read| &read.requirements);
-        let strict = requirements.is_some_and(ReadRequirements::is_strict);
-        let session = requirements.and_then(|requirements| requirements.session.as_deref());
-        let seen = session.map_or_else(DotSet::new, |session| session.shown.clone());
-        let checksum = self
-            .read_state(id)
-            .and_then(|read| read.local_copy.as_ref())
-            .map(|copy| copy.checksum);
-        let record_if_ttl = self
-            .read_state(id)
-            .is_some_and(ReadState::is_looking_for_ttl)
-            .then_some(true);
+        let Some(state) = self.requests.get_mut(&id) else {
+            return;
+        };
+        let RequestKind::Read(read) = &mut state.kind else {
+            return;
+        };
+        let request_cx = &mut state.request_cx;
+        let key = read.target.key_bytes();
+        let strict = read.requirements.is_strict();
+        let checksum = read.local_copy.as_ref().map(|copy| copy.checksum);
+        let record_if_ttl = read.is_looking_for_ttl().then_some(true);
         for query in queries {
             let mut known_dots = query.hinted_dots;
-            known_dots.join(&seen);
+            if let Some(session) = &read.requirements.session {
+                known_dots.join(&session.shown);
+            }
             let request = ReplicaRequest::Read(ReadRequest {
-                vnode: target.vnode,
-                bucket: target.id,
-                key: target.key_bytes(),
+                vnode: read.target.vnode,
+                bucket: read.target.id,
+                key: key.clone(),
                 digest_only: query.digest_only,
                 strict,
                 hinted: query.in_place_of.is_some(),
@@ -184,18 +177,13 @@ impl Coordinator {
                 cx.record_request(query.node, message_id, RpcKind::Read);
                 let header = Header {
                     layout_version: cx.layouts.read_layout().version(),
-                    trace,
-                    permission: target.token_for(query.node),
-                    ..cx.header(deadline)
+                    permission: read.target.token_for(query.node),
+                    ..request_cx.replica_header(cx)
                 };
                 cx.send(query.node, Message::Replica(message_id, header, request));
-            } else if let Some(state) = self.requests.get_mut(&id) {
-                if let RequestKind::Read(read) = &mut state.kind {
-                    read.on_disconnect(query.node);
-                }
-                if let Some(log) = &mut state.request_cx.explain_log {
-                    log.record_disconnect(now, query.node);
-                }
+            } else {
+                read.on_disconnect(query.node);
+                request_cx.explain(|log| log.record_disconnect(cx.now, query.node));
             }
         }
     }
@@ -255,9 +243,7 @@ impl Coordinator {
         if !queries.is_empty() {
             cx.emit(Event::ReadEscalated);
         }
-        let deadline = request_cx.deadline;
-        let target = read.target.clone();
-        self.send_queries(cx, id, deadline, &target, queries);
+        self.send_queries(cx, id, queries);
         self.advance_read(cx, id);
     }
 

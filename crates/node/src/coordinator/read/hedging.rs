@@ -80,10 +80,8 @@ impl Coordinator {
     pub(crate) fn arm_hedge_and_probe(&mut self, cx: &mut NodeContext, id: RequestId) {
         self.hedging.deposit(&cx.config.limits);
         self.hedging.unprobed = self.hedging.unprobed.saturating_add(1);
-        let Some(read) = self.read_state(id) else {
-            return;
-        };
         if self.hedging.unprobed >= PROBE_SHARE
+            && let Some(read) = self.read_state(id)
             && let Some(node) = self.node_to_probe(cx, read.untried_candidates())
         {
             let target = read.target.clone();
@@ -96,11 +94,10 @@ impl Coordinator {
     /// escalation is due at the escalation timeout, but never before a replica is overdue.
     fn set_read_timer(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
-        let Some(read) = self.read_state(id) else {
+        let Some((request_cx, read)) = self.read_request_mut(id) else {
             return;
         };
-        let overdue = self.overdue_at(cx, read.pending_queries());
-        let request_cx = &self.requests[&id].request_cx;
+        let overdue = Self::overdue_at(cx, read.pending_queries());
         let timeout = cx.config.limits.read_escalation_timeout;
         let escalates_at = request_cx.began.after(timeout);
         let may_hedge = !read.is_hedging_finished() && !read.untried_candidates().is_empty();
@@ -114,18 +111,12 @@ impl Coordinator {
         if due_at >= request_cx.deadline {
             return;
         }
-        if let Some(read) = self.read_state_mut(id) {
-            read.timer = Some((due_at, timer));
-            self.timers.insert((due_at, id, timer));
-        }
+        read.timer = Some((due_at, timer));
+        self.timers.insert((due_at, id, timer));
     }
 
     /// Returns the earliest time at which one of these replicas becomes overdue.
-    fn overdue_at(
-        &self,
-        cx: &NodeContext,
-        awaited: impl Iterator<Item = (NodeId, Time)>,
-    ) -> Option<Time> {
+    fn overdue_at(cx: &NodeContext, awaited: impl Iterator<Item = (NodeId, Time)>) -> Option<Time> {
         let due = awaited.map(|(node, at)| at.after(cx.overdue_after(node, RpcKind::Read)));
         due.min()
     }
@@ -137,9 +128,8 @@ impl Coordinator {
         let Some(read) = self.read_state(id) else {
             return false;
         };
-        let is_postponed = self
-            .overdue_at(cx, read.pending_queries())
-            .is_some_and(|overdue| overdue > now);
+        let is_postponed =
+            Self::overdue_at(cx, read.pending_queries()).is_some_and(|overdue| overdue > now);
         if is_postponed {
             self.set_read_timer(cx, id);
         }
@@ -188,9 +178,7 @@ impl Coordinator {
         if let Some(log) = &mut state.request_cx.explain_log {
             log.record_queries(now, &queries);
         }
-        let deadline = state.request_cx.deadline;
-        let target = read.target.clone();
-        self.send_queries(cx, id, deadline, &target, queries);
+        self.send_queries(cx, id, queries);
     }
 
     /// Sets the timer that fires when the coordinator of a forwarded read is overdue.
