@@ -11,11 +11,11 @@ use crate::cluster::buckets::BucketPolicy;
 use crate::cluster::quorum::{QuorumSpec, home_region};
 use crate::small_map::SmallMap;
 
-/// One key of one bucket, with its placement.
+/// One key of one bucket, with its placement. Cloning it does not allocate.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyTarget {
     pub(crate) bucket: Arc<str>,
-    pub(crate) key: String,
+    pub(crate) key: Arc<str>,
     pub(crate) id: BucketId,
     pub(crate) vnode: VnodeId,
     pub(crate) policy: Arc<BucketPolicy>,
@@ -65,6 +65,6 @@ impl KeyTarget {
     }
 
     pub(crate) fn key_bytes(&self) -> Bytes {
-        Bytes::copy_from_slice(self.key.as_bytes())
+        Bytes::from_owner(Arc::<[u8]>::from(self.key.clone()))
     }
 }

@@ -386,7 +386,7 @@ impl NodeContext {
         let partition = self.layouts.partition_of(name, &group);
         KeyTarget {
             bucket: bucket.into(),
-            key: key.to_owned(),
+            key: key.into(),
             id,
             vnode: policy.placement.vnode(partition),
             policy,
