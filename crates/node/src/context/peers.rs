@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 use crate::cluster::buckets::is_internal_bucket;
 use crate::cluster::fallbacks::{FallbackAssignments, choose_fallback};
 use crate::cluster::latency::{PeerResponsiveness, PeerStats, RpcKind};
-use crate::cluster::quorum::{QuorumShortfall, QuorumSpec, ReplicaNode};
+use crate::cluster::quorum::{PerReplica, QuorumShortfall, QuorumSpec, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::host_stats::LowDiskSpace;
@@ -98,7 +98,11 @@ impl NodeContext {
     /// unresponsive, and finally avoided nodes. Ties are broken by same zone, then same region,
     /// then latency. A node without a valid latency estimate is treated as fast, so that it gets
     /// measured.
-    pub(crate) fn rank_replicas(&self, replicas: &[ReplicaNode], kind: RpcKind) -> Vec<NodeId> {
+    pub(crate) fn rank_replicas(
+        &self,
+        replicas: &[ReplicaNode],
+        kind: RpcKind,
+    ) -> PerReplica<NodeId> {
         let ranked = self.rank_nodes(replicas.iter().map(|replica| replica.node), kind);
         ranked.into_iter().map(|(_, node)| node).collect()
     }
@@ -109,10 +113,10 @@ impl NodeContext {
         &self,
         nodes: impl Iterator<Item = NodeId>,
         kind: RpcKind,
-    ) -> Vec<(PeerResponsiveness, NodeId)> {
+    ) -> PerReplica<(PeerResponsiveness, NodeId)> {
         let now = self.now;
         let limits = &self.config.limits;
-        let up: Vec<(NodeId, &PeerStats)> = nodes
+        let up: PerReplica<(NodeId, &PeerStats)> = nodes
             .filter_map(|node| {
                 let peer = self.peers.get(&node).filter(|peer| peer.up)?;
                 Some((node, &peer.stats))
@@ -120,7 +124,7 @@ impl NodeContext {
             .collect();
         let responsive = up.iter().filter(|(_, s)| !s.is_unresponsive(now, limits));
         let best = responsive.filter_map(|(_, s)| s.mean_us(now, kind)).min();
-        let mut ranked = Vec::with_capacity(up.len());
+        let mut ranked = PerReplica::with_capacity(up.len());
         for (node, stats) in up {
             let is_avoided = self.health.avoids(node);
             let class = if is_avoided {

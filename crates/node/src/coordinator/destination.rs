@@ -4,6 +4,7 @@
 use quorate_protocol::Rejection;
 use quorate_ring::NodeId;
 
+use crate::cluster::quorum::PerReplica;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::key_request::KeyRequest;
@@ -14,7 +15,7 @@ pub(crate) enum Destination {
     /// This node, which is a replica.
     Local,
     /// The first of these nodes that accepts the request.
-    Forward(Vec<NodeId>),
+    Forward(PerReplica<NodeId>),
     /// No replica is reachable.
     NoReplica,
 }
@@ -65,7 +66,7 @@ pub(crate) fn choose_destination(
     cx: &NodeContext,
     req: &KeyRequest,
     locality: Locality,
-    candidates: impl FnOnce() -> Vec<NodeId>,
+    candidates: impl FnOnce() -> PerReplica<NodeId>,
 ) -> Result<Destination, Rejection> {
     let me = cx.config.me;
     let coordinate_locally = || {

@@ -58,6 +58,7 @@ use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
 use crate::cluster::layouts;
+use crate::cluster::quorum::PerReplica;
 use crate::context::{LocalMessage, NodeContext, ReplyTo};
 use crate::coordinator::admin::bucket_list::BucketListState;
 use crate::coordinator::admin::bucket_proposal::BucketChangeState;
@@ -155,7 +156,7 @@ impl Coordinator {
         let state = Box::new(RequestState {
             request_cx,
             kind,
-            replies: Vec::new(),
+            replies: PerReplica::new(),
         });
         self.bytes_in_flight += state.kind.bytes();
         self.requests.insert(id, state);
@@ -328,7 +329,7 @@ pub(crate) struct RequestState {
     pub(crate) request_cx: RequestContext,
     pub(crate) kind: RequestKind,
     /// The nodes that have replied, and when. Empty unless slow requests are reported.
-    replies: Vec<(NodeId, Time)>,
+    replies: PerReplica<(NodeId, Time)>,
 }
 
 // The state is moved when a request starts and ends, so large variants must be boxed.

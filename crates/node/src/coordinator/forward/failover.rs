@@ -4,7 +4,7 @@ use quorate_protocol::{Header, Message, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::quorum::QuorumFailure;
+use crate::cluster::quorum::{PerReplica, QuorumFailure};
 use crate::context::{LocalMessage, NodeContext, remaining_ms};
 use crate::coordinator::destination::RoutingConstraints;
 use crate::coordinator::explain::ExplainLog;
@@ -21,7 +21,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         req: Box<KeyRequest>,
         routing: RoutingConstraints,
-        candidates: Vec<NodeId>,
+        candidates: PerReplica<NodeId>,
     ) -> Result<(), Rejection> {
         // Bucket properties determine the replicas and the write owner, but only cluster members
         // are notified of new buckets. A non-member must therefore fetch the bucket table.

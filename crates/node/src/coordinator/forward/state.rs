@@ -4,7 +4,7 @@ use quorate_protocol::{Header, QuorumTimeout, Rejection, Request, Response};
 use quorate_ring::NodeId;
 
 use crate::cluster::latency::RpcKind;
-use crate::cluster::quorum::QuorumFailure;
+use crate::cluster::quorum::{PerReplica, QuorumFailure};
 use crate::coordinator::Timer;
 use crate::coordinator::destination::RoutingConstraints;
 use crate::time::Time;
@@ -16,7 +16,7 @@ pub(crate) struct ForwardState {
     pub(crate) request: Request,
     pub(crate) routing: RoutingConstraints,
     /// The untried candidate coordinators, best first.
-    candidates: Vec<NodeId>,
+    candidates: PerReplica<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
     rejected: Vec<NodeId>,
     /// The nodes that rejected the request, possibly just to back off after a Paxos duel.
@@ -71,7 +71,7 @@ impl ForwardState {
         header: Header,
         request: Request,
         routing: RoutingConstraints,
-        candidates: Vec<NodeId>,
+        candidates: PerReplica<NodeId>,
     ) -> Self {
         ForwardState {
             header,
@@ -97,7 +97,11 @@ impl ForwardState {
 
     /// Replaces the candidates with the nodes that can coordinate the request in the current
     /// layouts. Returns whether the request may be forwarded once more.
-    pub(crate) fn try_restart(&mut self, candidates: Vec<NodeId>, attempts_max: u32) -> bool {
+    pub(crate) fn try_restart(
+        &mut self,
+        candidates: PerReplica<NodeId>,
+        attempts_max: u32,
+    ) -> bool {
         self.attempts += 1;
         self.wrong_layout = false;
         self.has_other_layout = None;
@@ -114,7 +118,7 @@ impl ForwardState {
     /// may have restarted, or the layout may have changed.
     pub(crate) fn next_candidate(
         &mut self,
-        current: impl FnOnce(&Self) -> Vec<NodeId>,
+        current: impl FnOnce(&Self) -> PerReplica<NodeId>,
     ) -> Option<NodeId> {
         self.wrong_layout = false;
         if self.candidates.is_empty() {
@@ -134,8 +138,8 @@ impl ForwardState {
     pub(crate) fn begin_last_resort(&mut self) -> bool {
         // Try nodes with clock skew last: a Paxos duel only costs time, but a skewed clock can
         // expire values early.
-        self.candidates.append(&mut self.backed_off);
-        self.candidates.append(&mut self.skewed);
+        self.candidates.extend(self.backed_off.drain(..));
+        self.candidates.extend(self.skewed.drain(..));
         self.header.is_last_resort |= !self.candidates.is_empty();
         !self.candidates.is_empty()
     }

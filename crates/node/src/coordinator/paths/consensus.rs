@@ -7,6 +7,7 @@
 use quorate_protocol::{Rejection, Request};
 use quorate_ring::NodeId;
 
+use crate::cluster::quorum::PerReplica;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
@@ -104,7 +105,11 @@ pub(crate) fn needs_quorum_read(request: &Request, target: &KeyTarget, is_caught
 }
 
 /// The reachable replicas that can be the proposer, best first.
-pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
+pub(super) fn candidates(
+    cx: &NodeContext,
+    target: &KeyTarget,
+    locality: Locality,
+) -> PerReplica<NodeId> {
     let should_propose = cx.check_should_propose(target.vnode).is_ok();
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: should_propose && owner_selection::is_eligible(cx, target),

@@ -23,6 +23,7 @@ use quorate_protocol::{Condition, Request, Write};
 use quorate_ring::NodeId;
 
 use crate::cluster::buckets::BucketPolicy;
+use crate::cluster::quorum::PerReplica;
 use crate::context::NodeContext;
 use crate::coordinator::destination::RoutingConstraints;
 use crate::coordinator::operations::{DecodedOperations, decode_request_operations};
@@ -89,9 +90,9 @@ pub(crate) fn failover_candidates(
     cx: &NodeContext,
     request: &Request,
     constraints: RoutingConstraints,
-) -> Vec<NodeId> {
+) -> PerReplica<NodeId> {
     let Some((bucket, key)) = request.target() else {
-        return Vec::new();
+        return PerReplica::new();
     };
     let target = cx.target(bucket, key);
     let locality = constraints.locality;

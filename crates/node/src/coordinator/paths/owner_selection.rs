@@ -3,13 +3,18 @@
 use quorate_ring::NodeId;
 
 use crate::cluster::clocks::skew::ClockState;
+use crate::cluster::quorum::PerReplica;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::locality::Locality;
 
 /// Returns the reachable replicas that can be the write owner, best first.
-pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
+pub(super) fn candidates(
+    cx: &NodeContext,
+    target: &KeyTarget,
+    locality: Locality,
+) -> PerReplica<NodeId> {
     let criteria = OwnerSelectionCriteria {
         is_self_eligible: is_eligible(cx, target),
         avoids_slow_nodes: false,
@@ -43,10 +48,10 @@ impl OwnerSelectionCriteria {
         cx: &NodeContext,
         target: &KeyTarget,
         locality: Locality,
-    ) -> Vec<NodeId> {
+    ) -> PerReplica<NodeId> {
         let me = cx.config.me;
-        let replicas = &locality.replicas(cx, target).copied().collect::<Vec<_>>();
-        let mut nodes: Vec<_> = replicas
+        let replicas: PerReplica<_> = locality.replicas(cx, target).copied().collect();
+        let mut nodes: PerReplica<_> = replicas
             .iter()
             .map(|replica| replica.node)
             .filter(|node| *node == me || cx.is_up(*node))
@@ -54,7 +59,7 @@ impl OwnerSelectionCriteria {
         nodes.sort_by_key(|&node| {
             (
                 cx.is_stopping(node),
-                cx.is_degraded(node, replicas),
+                cx.is_degraded(node, &replicas),
                 node == me && !self.is_self_eligible,
                 self.avoids_slow_nodes && cx.is_slow(node),
             )

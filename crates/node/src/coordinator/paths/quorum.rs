@@ -4,9 +4,11 @@
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, KeyWrite, Rejection, Request};
 use quorate_ring::NodeId;
+use smallvec::smallvec;
 
 use crate::api::Event;
 use crate::cluster::latency::{PeerResponsiveness, RpcKind};
+use crate::cluster::quorum::PerReplica;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
@@ -39,7 +41,7 @@ impl Coordinator {
                 if let Some(wait) = prefetch_condition_for_write(cx, &req) {
                     self.park(cx, req, wait)
                 } else if let Some(owner) = collection_reads::owner_for_read(cx, &req) {
-                    let nodes = vec![owner, cx.config.me];
+                    let nodes = smallvec![owner, cx.config.me];
                     self.forward(cx, req, constraints, nodes)
                 } else {
                     self.coordinate(cx, req, read_before_write)
@@ -149,7 +151,7 @@ pub(super) fn candidates(
     request: &Request,
     target: &KeyTarget,
     locality: Locality,
-) -> Vec<NodeId> {
+) -> PerReplica<NodeId> {
     let me = cx.config.me;
     let replicas = locality.nodes(cx, target);
     let is_replica = replicas.clone().any(|node| node == me);
@@ -157,7 +159,7 @@ pub(super) fn candidates(
         && can_serve_locally(cx, request, target)
         && !replicas.clone().any(|node| is_healthier(cx, request, node));
     if is_best {
-        return vec![me];
+        return smallvec![me];
     }
     let kind = if request.is_write() {
         RpcKind::ForwardedWrite
@@ -168,7 +170,7 @@ pub(super) fn candidates(
     if let Some(owner) = collection_reads::preferred_coordinator(cx, request, target) {
         ranked.sort_by_key(|candidate| *candidate != (PeerResponsiveness::Responsive, owner));
     }
-    let mut nodes: Vec<_> = ranked.into_iter().map(|(_, node)| node).collect();
+    let mut nodes: PerReplica<_> = ranked.into_iter().map(|(_, node)| node).collect();
     nodes.extend(is_replica.then_some(me));
     nodes
 }
