@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 use crate::cluster::buckets::is_internal_bucket;
 use crate::cluster::fallbacks::{FallbackAssignments, choose_fallback};
 use crate::cluster::latency::{PeerResponsiveness, PeerStats, RpcKind};
-use crate::cluster::quorum::{PerReplica, QuorumShortfall, QuorumSpec, ReplicaNode};
+use crate::cluster::quorum::{PerReplica, QuorumShortfall, QuorumSpec, QuorumState, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::host_stats::LowDiskSpace;
@@ -192,13 +192,14 @@ impl NodeContext {
         }
     }
 
-    /// Rejects a write that adds data, if its quorum needs a node that has reported a nearly full
-    /// disk. Otherwise this node would store a write that cannot be acknowledged.
+    /// Rejects a write that adds data, if one of its quorums needs a node that has reported a
+    /// nearly full disk. Otherwise this node would store a write that cannot be acknowledged.
+    /// Fallbacks count only for the `sloppy` quorums.
     pub(crate) fn check_peer_space(
         &self,
         target: &KeyTarget,
-        needed: &QuorumSpec,
-        sloppy: bool,
+        strict: &[&QuorumSpec],
+        sloppy: &[&QuorumSpec],
     ) -> Result<(), Rejection> {
         if is_internal_bucket(target.id) {
             return Ok(());
@@ -214,12 +215,17 @@ impl NodeContext {
             return Ok(());
         };
         let has_capacity = |node: NodeId| self.is_up(node) && full(node).is_none();
-        let shortfall = if sloppy {
-            sloppy_shortfall(target, needed, has_capacity)
-        } else {
-            needed.shortfall(|node, _| has_capacity(node))
-        };
-        shortfall.map_or(Ok(()), |_| Err(Rejection::DiskFull { free, needed: room }))
+        let strict_shortfalls = strict
+            .iter()
+            .map(|needed| needed.shortfall(|node, _| has_capacity(node)));
+        let sloppy_shortfalls = sloppy
+            .iter()
+            .map(|needed| sloppy_shortfall(target, needed, has_capacity));
+        let mut shortfalls = strict_shortfalls.chain(sloppy_shortfalls);
+        if shortfalls.any(|shortfall| shortfall.is_some()) {
+            return Err(Rejection::DiskFull { free, needed: room });
+        }
+        Ok(())
     }
 
     /// Builds the rejection for a request that has too few reachable replicas.
@@ -276,6 +282,10 @@ fn sloppy_shortfall(
     needed: &QuorumSpec,
     is_usable: impl Fn(NodeId) -> bool,
 ) -> Option<QuorumShortfall> {
+    // Fallbacks matter only if the primaries fall short.
+    if needed.quorum_state(&is_usable, |_| false) == QuorumState::Reached {
+        return None;
+    }
     let placement = &target.policy.placement;
     let fallbacks = placement.fallbacks(target.vnode.partition);
     let mut chosen = FallbackAssignments::default();

@@ -43,13 +43,17 @@ pub(crate) fn check_space_and_clock(
     write_plan: &WritePlan,
     requirements: &WriteRequirements,
 ) -> Result<(), Rejection> {
+    let WriteRequirements {
+        w, pw, fence, dw, ..
+    } = requirements;
     for KeyWritePlan { target, plan, .. } in &write_plan.keys {
         if plan.write.adds() {
             cx.replica.disk.check_space_for_bucket(target.id)?;
-            cx.check_peer_space(target, &requirements.pw, false)?;
-            cx.check_peer_space(target, &requirements.fence, false)?;
-            cx.check_peer_space(target, &requirements.w, requirements.sloppy)?;
-            cx.check_peer_space(target, &requirements.dw, requirements.sloppy)?;
+            if requirements.sloppy {
+                cx.check_peer_space(target, &[pw, fence], &[w, dw])?;
+            } else {
+                cx.check_peer_space(target, &[pw, fence, w, dw], &[])?;
+            }
         }
         // Check the wall clock here too, because it may have jumped while a quorum was read.
         if plan.rules.properties().stores_time(&plan.write) {
