@@ -22,9 +22,13 @@ use crate::time::Time;
 impl NodeContext {
     /// The replicas of a vnode that are in this node's region and up, including this node.
     pub(crate) fn reachable_region_replicas(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> {
-        self.primaries(vnode)
-            .into_iter()
-            .filter(|node| self.is_in_own_region(*node) && self.is_up(*node))
+        let placement = self.buckets.placement(vnode.keyspace);
+        let region = placement.map(|placement| placement.region());
+        let replicas = placement.map_or(&[][..], |placement| placement.primaries(vnode.partition));
+        replicas
+            .iter()
+            .filter(move |replica| Some(replica.region) == region && self.is_up(replica.node))
+            .map(|replica| replica.node)
     }
 
     /// Whether the local replica of a vnode may lack writes that other replicas in its region have.
