@@ -105,6 +105,10 @@ pub enum Output {
     LimitReached(String, &'static str),
 }
 
+// Every input and output is moved several times, so large variants must be boxed.
+const _: () = assert!(size_of::<Input>() <= 384);
+const _: () = assert!(size_of::<Output>() <= 384);
+
 /// A class of work that runs in steps between requests. The scheduler divides the thread's time
 /// among the classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
