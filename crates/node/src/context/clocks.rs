@@ -136,18 +136,21 @@ impl NodeContext {
 
     /// Describes the problem with this node's clock, if any, as a sentence without a final period.
     pub(crate) fn clock_fault(&self) -> Option<String> {
-        let name = self.name_of(self.config.me);
+        let name = || self.name_of(self.config.me);
         match self.clock_skew.state() {
             ClockState::Unknown | ClockState::Synchronized => None,
-            ClockState::Unchecked => Some(format!("initial clock skew check pending on {name}")),
+            ClockState::Unchecked => {
+                Some(format!("initial clock skew check pending on {}", name()))
+            }
             ClockState::OutvotedBeforeRestart => Some(format!(
-                "clock skew detected on {name} before restart; recheck pending"
+                "clock skew detected on {} before restart; recheck pending",
+                name()
             )),
             ClockState::Skewed(ahead_ms) => {
                 let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
                 let span = format_seconds(ahead_ms.unsigned_abs() / 1_000);
                 let others = self.describe_disagreeing_clocks();
-                Some(format!("{name}'s clock is {span} {direction} {others}"))
+                Some(format!("{}'s clock is {span} {direction} {others}", name()))
             }
         }
     }

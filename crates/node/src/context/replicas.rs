@@ -284,12 +284,15 @@ impl NodeContext {
     /// stores a client's write only if it also has the bucket's name.
     pub(crate) fn is_for_unknown_generation(&self, request: &ReplicaRequest) -> bool {
         match request {
-            // Fast paths for the two most frequent requests, which avoid an allocation.
+            // Fast paths for the most frequent requests, which avoid an allocation.
             ReplicaRequest::Merge(merge) => merge
                 .changes
                 .iter()
                 .any(|change| !self.buckets.has_name_for(change.bucket)),
             ReplicaRequest::Read(read) => self.buckets.is_unknown_generation(read.bucket),
+            ReplicaRequest::Consensus(message) => message
+                .changes()
+                .any(|change| self.buckets.is_unknown_generation(change.bucket)),
             other => buckets_and_size(other)
                 .0
                 .iter()
