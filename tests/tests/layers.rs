@@ -242,13 +242,14 @@ fn gateway_imports_follow_the_layers() {
     assert_layers("gateway", &["shared"], shared);
     let http = &[
         "connection_memory hints node_set slices tags",
-        "http2_input problem",
+        "connection http2_input problem",
         "request",
         "response",
         "gateway",
         "routes",
         "authentication http2",
         "dispatch",
+        "router",
         "serve",
     ];
     assert_layers("gateway", &["http"], http);

@@ -41,7 +41,7 @@
 //! imports the other.
 //!
 //! *Invariant:* the key is everything after `/keys/` in the raw path, percent-decoded exactly once.
-//! No router processes the path first, so a key may contain `//` and `..`, and `%2F` means the same
+//! Nothing normalises the path first, so a key may contain `//` and `..`, and `%2F` means the same
 //! as `/`.
 //!
 //! *Invariant:* the gateway calls the backend only after it has read and validated the whole
@@ -53,9 +53,9 @@ mod http;
 mod redis;
 mod shared;
 
-pub use http::dispatch::router;
 pub use http::node_set::{MetricsFormat, NodeSet, Probe};
 pub use http::request::request_id::REQUEST_ID;
+pub use http::router::{Router, router};
 pub use http::serve::HttpFrontend;
 pub use redis::{
     CommandCount, Outcome, RedisFrontend, RedisStats, SharedRedisState, pop_reply_bytes_max,

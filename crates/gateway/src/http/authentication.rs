@@ -65,13 +65,14 @@ impl AccessRules {
     pub(crate) async fn check(
         &self,
         backend: &dyn Backend,
+        client: Option<ClientAddress>,
         parts: &Parts,
     ) -> Result<Option<RequestCredential>, Problem> {
         let token = self.check_and_extract_token(parts).inspect_err(|problem| {
             if problem.status() == StatusCode::UNAUTHORIZED {
-                anonymous_actor(parts).authentication_failed(&"missing token");
+                anonymous_actor(client).authentication_failed(&"missing token");
             } else {
-                anonymous_actor(parts).authorization_failed("request", &problem.detail());
+                anonymous_actor(client).authorization_failed("request", &problem.detail());
             }
         })?;
         let Some(token) = token else {
@@ -79,7 +80,7 @@ impl AccessRules {
         };
         let credential = RequestCredential::authenticate(backend, token)
             .await
-            .inspect_err(|error| anonymous_actor(parts).credential_denied(error))?;
+            .inspect_err(|error| anonymous_actor(client).credential_denied(error))?;
         Ok(Some(credential))
     }
 
@@ -181,10 +182,10 @@ pub(super) fn is_admin_path(path: &str) -> bool {
 }
 
 /// Returns the audit log identity of an unauthenticated client.
-fn anonymous_actor(parts: &Parts) -> Actor<'static> {
+fn anonymous_actor(client: Option<ClientAddress>) -> Actor<'static> {
     Actor {
         credential: None,
-        address: parts.extensions.get().copied().map(ClientAddress::address),
+        address: client.map(ClientAddress::address),
         protocol: Protocol::Http,
     }
 }

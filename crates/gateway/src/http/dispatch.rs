@@ -1,24 +1,23 @@
 //! Request routing: authenticates one HTTP request, and calls its handler.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::Router;
 use axum::body::Body;
-use axum::extract::State;
-use axum::http::Version;
 use axum::http::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, DATE, HeaderName, HeaderValue,
     X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::request::Parts;
+use axum::http::{Request as HttpRequest, Version};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use quorate_access::audit::bounded;
 use quorate_protocol::{Action, Get, KeyWrite, Options, Rejection, Request, Write};
 use tracing::Instrument as _;
 
 use super::authentication::{is_admin_path, is_public_path};
-use super::connection_memory::ConnectionMemory;
+use super::connection::Connection;
 use super::gateway::{Gateway, QuotaChargedMarker, discard_body};
 use super::node_set::NodeSet;
 use super::problem::{Problem, ProblemKind};
@@ -33,11 +32,9 @@ use super::routes::{
     batch, buckets, cluster, credential, experiment, keys, listing, locks, openapi, prefixes,
     probes, repair, ttl, watch,
 };
-use crate::shared::access::{AccessRules, RequestCredential};
+use crate::shared::access::AccessRules;
 use crate::shared::backend::{Backend, unix_time};
 use crate::shared::connections::OpenConnection;
-use crate::shared::limits::Limits;
-use crate::shared::resource_pool::ClientAddress;
 use crate::shared::run_queue::InFlightGuard;
 
 /// The content security policy for stored values, which are untrusted but share the console's
@@ -49,136 +46,97 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 /// Prevents other sites from embedding a response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
-/// State shared by all requests.
-struct Shared {
-    backend: Arc<dyn Backend>,
-    nodes: Arc<dyn NodeSet>,
-    gateway: Gateway,
-    access: AccessRules,
+/// State shared by all requests to one address.
+pub(super) struct Dispatcher {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) nodes: Arc<dyn NodeSet>,
+    pub(super) gateway: Gateway,
+    pub(super) access: AccessRules,
 }
 
-/// Creates a node's routes, served by `backend`, for the clients that `access` allows.
-///
-/// All routes are served by the router's fallback handler, because only the fallback receives the
-/// raw path. Routes added to the returned router take precedence. The router needs a tokio runtime
-/// with its timer enabled.
-pub fn router(
-    backend: Arc<dyn Backend>,
-    nodes: Arc<dyn NodeSet>,
-    limits: Limits,
-    access: AccessRules,
-) -> Router {
-    let gateway = Gateway::new(Arc::clone(&backend), limits);
-    router_for(backend, nodes, gateway, access)
-}
-
-/// Like [`router`], with the limits and quotas of an existing `gateway`.
-pub(super) fn router_for(
-    backend: Arc<dyn Backend>,
-    nodes: Arc<dyn NodeSet>,
-    gateway: Gateway,
-    access: AccessRules,
-) -> Router {
-    let cors = (!access.origins.is_empty()).then(|| access.cors_layer());
-    let shared = Shared {
-        backend,
-        nodes,
-        gateway,
-        access,
-    };
-    let router = Router::new()
-        .fallback(dispatch)
-        .with_state(Arc::new(shared));
-    match cors {
-        Some(cors) => router.layer(cors),
-        None => router,
-    }
-}
-
-async fn dispatch(
-    State(shared): State<Arc<Shared>>,
-    request: axum::extract::Request,
-) -> HttpResponse {
-    let started = Instant::now();
-    let Shared {
-        backend,
-        nodes,
-        gateway,
-        access,
-    } = &*shared;
-    let (mut parts, body) = request.into_parts();
-    let (id, trace) = request_id::id_and_trace(&parts.headers);
-    parts.extensions.insert(trace);
-    let span = tracing::debug_span!(
-        "http",
-        request_id = id.to_str().unwrap_or_default(),
-        trace_id = format_args!("{:032x}", trace.trace_id),
-    );
-    let sender = access.check(&**backend, &parts).await;
-    let credential = sender
-        .as_ref()
-        .ok()
-        .and_then(Option::as_ref)
-        .map(|sender| Arc::clone(&sender.name));
-    if let Some(memory) = parts.extensions.get::<Arc<ConnectionMemory>>()
-        && !memory.is_authenticated()
-        && sender.is_ok()
-        && !is_public_path(parts.uri.path())
-    {
-        memory.mark_authenticated(credential.as_ref());
-    }
-    let connection = parts.extensions.get::<Arc<OpenConnection>>();
-    let over_limit = connection.filter(|connection| !connection.claim_slot(credential.as_ref()));
-    let sender = match (sender, over_limit) {
-        (Ok(sender), Some(connection)) => {
-            check_connection_limit_exemption(connection, &parts).map(|()| sender)
+impl Dispatcher {
+    /// Handles a request, and adds the headers that every response has.
+    pub(super) async fn dispatch(
+        &self,
+        connection: Option<&Arc<Connection>>,
+        request: HttpRequest<Body>,
+    ) -> HttpResponse {
+        let started = Instant::now();
+        let backend = &*self.backend;
+        let client = connection.map(|connection| connection.client);
+        let (mut parts, body) = request.into_parts();
+        let (id, trace) = request_id::id_and_trace(&parts.headers);
+        parts.extensions.insert(trace);
+        let span = tracing::debug_span!(
+            "http",
+            request_id = id.to_str().unwrap_or_default(),
+            trace_id = format_args!("{:032x}", trace.trace_id),
+        );
+        let sender = self.access.check(backend, client, &parts).await;
+        let credential = sender
+            .as_ref()
+            .ok()
+            .and_then(Option::as_ref)
+            .map(|sender| Arc::clone(&sender.name));
+        if let Some(memory) = connection.map(|connection| &connection.memory)
+            && !memory.is_authenticated()
+            && sender.is_ok()
+            && !is_public_path(parts.uri.path())
+        {
+            memory.mark_authenticated(credential.as_ref());
         }
-        (sender, _) => sender,
-    };
-    let handled = match sender {
-        Ok(sender) => {
-            handle_with_quota(gateway, &**nodes, &parts, body, sender)
-                .instrument(span.clone())
-                .await
-        }
-        Err(problem) => {
-            discard_body(&parts.headers, body);
-            Err(problem)
-        }
-    };
-    let memory = gateway.response_memory_for(credential.clone(), &parts);
-    let held = handled.and_then(|response| memory.reserve_for_response(&parts.method, response));
-    let mut response = match held {
-        Ok(response) => compression::compress(&parts.headers, response, &memory),
-        Err(problem) => problem.into_response(),
-    };
+        let over_limit =
+            connection.filter(|connection| !connection.slot.claim_slot(credential.as_ref()));
+        let sender = match (sender, over_limit) {
+            (Ok(sender), Some(connection)) => {
+                check_connection_limit_exemption(&connection.slot, &parts).map(|()| sender)
+            }
+            (sender, _) => sender,
+        };
+        let handled = match sender {
+            Ok(sender) => {
+                let gateway = self.gateway.for_client(sender, connection);
+                let handling = pin!(handle_with_quota(&gateway, &*self.nodes, &parts, body));
+                handling.instrument(span).await.and_then(|response| {
+                    let memory = gateway.response_memory();
+                    let response = memory.reserve_for_response(&parts.method, response)?;
+                    Ok(compression::compress(&parts.headers, response, &memory))
+                })
+            }
+            Err(problem) => {
+                discard_body(&parts.headers, body);
+                Err(problem)
+            }
+        };
+        let mut response = handled.unwrap_or_else(Problem::into_response);
 
-    let headers = response.headers_mut();
-    if over_limit.is_some() && parts.version < Version::HTTP_2 {
-        headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        let headers = response.headers_mut();
+        if over_limit.is_some() && parts.version < Version::HTTP_2 {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        headers.insert(REQUEST_ID, id.clone());
+        headers.insert(DATE, date_header(unix_time(backend)));
+        // Caches may store a response, but must revalidate it before each use.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        // Keep an existing content security policy, because the web console sets its own.
+        headers.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+        backend.record_response_status(response.status().as_u16());
+        tracing::debug!(
+            target: "quorate_http",
+            request_id = id.to_str().unwrap_or_default(),
+            trace_id = format_args!("{:032x}", trace.trace_id),
+            method = %bounded(&parts.method),
+            path = bounded(parts.uri.path()),
+            status = response.status().as_u16(),
+            elapsed_us = started.elapsed().as_micros() as u64,
+            client = client.map(tracing::field::display),
+            credential = credential.as_deref(),
+            "responded"
+        );
+        response
     }
-    headers.insert(REQUEST_ID, id.clone());
-    headers.insert(DATE, date_header(unix_time(&**backend)));
-    // Caches may store a response, but must revalidate it before each use.
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    // Keep an existing content security policy, because the web console sets its own.
-    headers.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
-    backend.record_response_status(response.status().as_u16());
-    tracing::debug!(
-        target: "quorate_http",
-        request_id = id.to_str().unwrap_or_default(),
-        trace_id = format_args!("{:032x}", trace.trace_id),
-        method = %bounded(&parts.method),
-        path = bounded(parts.uri.path()),
-        status = response.status().as_u16(),
-        elapsed_us = started.elapsed().as_micros() as u64,
-        client = parts.extensions.get::<ClientAddress>().map(tracing::field::display),
-        credential = credential.as_deref(),
-        "responded"
-    );
-    response
 }
 
 /// Handles a request on a connection that exceeds the connection limit. Allows health probes and
@@ -204,22 +162,19 @@ async fn handle_with_quota(
     nodes: &dyn NodeSet,
     parts: &Parts,
     body: Body,
-    sender: Option<RequestCredential>,
 ) -> Result<HttpResponse, Problem> {
-    let name = sender.as_ref().map(|sender| Arc::clone(&sender.name));
-    let restricted = gateway.restrict_to_credential(sender, parts);
-    let Some(name) = name else {
-        return handle_request(&restricted, nodes, parts, body).await;
+    let Some(name) = &gateway.credential else {
+        return handle_request(gateway, nodes, parts, body).await;
     };
-    let body = charge_body(&gateway.quotas, &name, body);
-    if let Err(exceeded) = gateway.quotas.admit(&name) {
+    let body = charge_body(&gateway.quotas, name, body);
+    if let Err(exceeded) = gateway.quotas.admit(name) {
         discard_body(&parts.headers, body);
-        return Err(Problem::too_many_requests(&name, exceeded));
+        return Err(Problem::too_many_requests(name, exceeded));
     }
-    let response = handle_request(&restricted, nodes, parts, body).await?;
+    let response = handle_request(gateway, nodes, parts, body).await?;
     match response.extensions().get::<QuotaChargedMarker>() {
         Some(QuotaChargedMarker) => Ok(response),
-        None => Ok(response.map(|body| charge_body(&gateway.quotas, &name, body))),
+        None => Ok(response.map(|body| charge_body(&gateway.quotas, name, body))),
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_notify::{Target, Watch, WatchRegistry};
 use quorate_protocol::{Explanation, Header, KeyContent, KeyResponse, Request, Response};
 
-use super::connection_memory::ConnectionMemory;
+use super::connection::Connection;
 use super::problem::{Problem, ProblemKind};
 use super::request::params::Params;
 use super::request::{body, session, trace};
@@ -19,6 +19,7 @@ use super::response::memory::ResponseMemory;
 use super::response::{degraded, explain, fencing};
 use crate::shared::access::{RequestCredential, RestrictedBackend};
 use crate::shared::backend::Backend;
+use crate::shared::connections::WatchGuard;
 use crate::shared::limits::Limits;
 use crate::shared::notify::{WatchAccount, WatchUsageTracker, new_cluster_client};
 use crate::shared::quotas::Quotas;
@@ -29,31 +30,22 @@ use crate::shared::resource_pool::{ResourcePermit, ResourcePool};
 pub(crate) struct Gateway {
     pub(crate) backend: RestrictedBackend,
     pub(crate) limits: Limits,
-    /// The memory pool for in-flight request bodies, shared by all connections.
-    body_pool: Arc<ResourcePool>,
     pub(crate) quotas: Arc<Quotas>,
     /// The name of the client's credential, if it has one.
-    credential: Option<Arc<str>>,
-    /// The memory pool for responses, shared by all connections.
-    response_pool: Arc<ResourcePool>,
-    watches: Arc<WatchRegistry>,
-    accounts: Arc<WatchUsageTracker>,
+    pub(crate) credential: Option<Arc<str>>,
+    /// `None` for requests that did not come over a socket, as in tests.
+    connection: Option<Arc<Connection>>,
+    pools: Arc<Pools>,
 }
 
-/// A request extension that signals frontend shutdown to streaming responses.
-#[derive(Clone)]
-pub(crate) struct ShutdownSignal(pub(crate) tokio::sync::watch::Receiver<bool>);
-
-impl ShutdownSignal {
-    /// Waits until the frontend shuts down. Returns `None` if the request has no shutdown signal.
-    pub(crate) async fn wait(signal: Option<ShutdownSignal>) -> Option<()> {
-        let ShutdownSignal(mut receiver) = signal?;
-        receiver
-            .wait_for(|is_closing| *is_closing)
-            .await
-            .ok()
-            .map(drop)
-    }
+/// The resources that all connections share.
+struct Pools {
+    /// The memory for in-flight request bodies.
+    bodies: Arc<ResourcePool>,
+    /// The memory for responses.
+    responses: Arc<ResourcePool>,
+    watches: Arc<WatchRegistry>,
+    accounts: Arc<WatchUsageTracker>,
 }
 
 /// Marks a response whose values were charged to the client's quota when they were read, so that
@@ -95,34 +87,56 @@ impl ResponseMetadata {
 
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
-        Gateway {
+        let pools = Pools {
+            bodies: limits.new_body_pool(),
+            responses: limits.new_response_pool(),
             watches: WatchRegistry::new(new_cluster_client(&backend)),
             accounts: Arc::new(WatchUsageTracker::new(&limits)),
+        };
+        Gateway {
             backend: RestrictedBackend::new(backend, limits.new_request_pool()),
-            body_pool: limits.new_body_pool(),
             quotas: Quotas::new(&limits),
             credential: None,
-            response_pool: limits.new_response_pool(),
+            connection: None,
+            pools: Arc::new(pools),
             limits,
         }
     }
 
-    /// Returns a copy of the gateway that is restricted to the given credential.
-    pub(crate) fn restrict_to_credential(
+    /// Returns the gateway for a request that has this credential and came over this connection.
+    pub(crate) fn for_client(
         &self,
         sender: Option<RequestCredential>,
-        parts: &Parts,
+        connection: Option<&Arc<Connection>>,
     ) -> Gateway {
-        // Bodies share the listener's pool with the buffers of its connections.
-        let connection = parts.extensions.get::<Arc<ConnectionMemory>>();
+        let client = connection.map(|connection| connection.client);
         Gateway {
-            body_pool: Arc::clone(connection.map_or(&self.body_pool, |memory| memory.pool())),
             credential: sender.as_ref().map(|sender| Arc::clone(&sender.name)),
-            backend: self
-                .backend
-                .for_client(sender, parts.extensions.get().copied()),
-            ..self.clone()
+            backend: self.backend.for_client(sender, client),
+            connection: connection.cloned(),
+            limits: self.limits.clone(),
+            quotas: Arc::clone(&self.quotas),
+            pools: Arc::clone(&self.pools),
         }
+    }
+
+    /// Returns a future that completes when the frontend begins to shut down.
+    pub(crate) fn wait_for_shutdown(&self) -> impl Future<Output = ()> + use<> {
+        let connection = self.connection.as_ref();
+        let is_closing = connection.map(|connection| connection.is_closing.clone());
+        async move {
+            if let Some(mut is_closing) = is_closing
+                && is_closing.wait_for(|is_closing| *is_closing).await.is_ok()
+            {
+                return;
+            }
+            std::future::pending().await
+        }
+    }
+
+    /// Counts an open watch in the statistics of the connection's frontend.
+    pub(crate) fn count_watch(&self) -> WatchGuard {
+        WatchGuard::new(self.connection.as_ref().map(|connection| &connection.slot))
     }
 
     /// Charges `count` additional requests to the client's rate limit.
@@ -144,35 +158,35 @@ impl Gateway {
 
     /// Starts a watch within the client's budget. Also returns the client's watch account.
     pub(crate) fn watch(&self, bucket: &str, target: Target) -> (Watch, WatchAccount) {
-        let account = self.accounts.account_for(&self.backend);
+        let account = self.pools.accounts.account_for(&self.backend);
         let budget = || account.budget(&self.backend, &self.quotas);
-        (self.watches.watch(bucket, target, budget), account)
+        (self.pools.watches.watch(bucket, target, budget), account)
     }
 
     /// Like [`Gateway::watch`], for a lock waiter that has just read the lock.
     pub(crate) fn watch_lock(&self, bucket: &str, target: Target) -> (Watch, WatchAccount) {
-        let account = self.accounts.account_for(&self.backend);
+        let account = self.pools.accounts.account_for(&self.backend);
         let budget = || account.budget(&self.backend, &self.quotas);
-        (self.watches.watch_cached(bucket, target, budget), account)
+        (
+            self.pools.watches.watch_cached(bucket, target, budget),
+            account,
+        )
     }
 
     /// Returns an empty permit on the client's share of the request body pool.
     pub(crate) fn body_permit(&self) -> ResourcePermit {
-        self.backend.new_permit(&self.body_pool)
+        // Bodies share the listener's pool with the buffers of its connections.
+        let pool = match &self.connection {
+            Some(connection) => connection.memory.pool(),
+            None => &self.pools.bodies,
+        };
+        self.backend.new_permit(pool)
     }
 
-    /// Returns the response memory account for this request.
-    pub(crate) fn response_memory(&self, parts: &Parts) -> ResponseMemory {
-        self.response_memory_for(self.credential.clone(), parts)
-    }
-
-    /// Like [`Gateway::response_memory`], for the given credential.
-    pub(crate) fn response_memory_for(
-        &self,
-        credential: Option<Arc<str>>,
-        parts: &Parts,
-    ) -> ResponseMemory {
-        ResponseMemory::new(&self.response_pool, credential, parts)
+    /// Returns the client's response memory account.
+    pub(crate) fn response_memory(&self) -> ResponseMemory {
+        let connection = self.connection.as_deref();
+        ResponseMemory::new(&self.pools.responses, self.credential.clone(), connection)
     }
 
     /// Reads a request body of at most the maximum value size. On failure, discards the remainder.

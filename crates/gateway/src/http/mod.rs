@@ -1,6 +1,8 @@
 //! The HTTP API. Its modules, from the connection inwards:
 //!
-//! - `serve` and `http2` serve connections, and `connection_memory` limits their buffers.
+//! - `serve` and `http2` serve connections. `connection` holds the state of one, and
+//!   `connection_memory` limits its buffers.
+//! - `router` is the service that they call for each request.
 //! - `dispatch` calls the route handler, after `authentication` has identified the client.
 //! - `routes` contains the routing table, which declares each route's inputs, and one module per
 //!   group of paths. Handlers access the store through `gateway`.
@@ -9,8 +11,9 @@
 //! - `tags` defines contexts and entity tags. `slices` processes large bodies incrementally.
 
 mod authentication;
+mod connection;
 mod connection_memory;
-pub(crate) mod dispatch;
+mod dispatch;
 mod gateway;
 mod hints;
 mod http2;
@@ -19,6 +22,7 @@ pub(crate) mod node_set;
 mod problem;
 pub(crate) mod request;
 mod response;
+pub(crate) mod router;
 mod routes;
 pub(crate) mod serve;
 mod slices;

@@ -6,10 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
-use axum::http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
-use axum::http::{StatusCode, Version};
+use axum::http::Version;
 use axum::response::Response as HttpResponse;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -20,13 +18,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::io::InspectReader;
-use tower::ServiceExt as _;
 
+use super::connection::Connection;
 use super::connection_memory::{ConnectionMemory, RequestMemory};
-use super::dispatch::router_for;
-use super::gateway::{Gateway, ShutdownSignal};
+use super::dispatch::Dispatcher;
+use super::gateway::Gateway;
 use super::http2;
 use super::node_set::NodeSet;
+use super::router::Router;
 use crate::shared::access::{AccessRules, RouteScope};
 use crate::shared::backend::Backend;
 use crate::shared::connections::{
@@ -100,12 +99,12 @@ impl HttpFrontend {
             routes,
             ..self.access.clone()
         };
-        let router = router_for(
-            Arc::clone(&self.backend),
+        let router = Router::new(Dispatcher {
+            backend: Arc::clone(&self.backend),
             nodes,
-            self.gateway.clone(),
+            gateway: self.gateway.clone(),
             access,
-        );
+        });
         let limits = &self.gateway.limits;
         let graceful = GracefulShutdown::new();
         // Each connection holds a receiver, through which it learns of the shutdown.
@@ -173,9 +172,13 @@ fn serve_connection(
     let idle_max = limits.idle_max;
     let tls = tls.clone();
     let stats = Arc::clone(&slot.stats);
-    let closing = closing.clone();
     let memory = ConnectionMemory::new(memory, client);
-    let connection = Arc::clone(&slot);
+    let connection = Arc::new(Connection {
+        client,
+        slot: Arc::clone(&slot),
+        memory: Arc::clone(&memory),
+        is_closing: closing.clone(),
+    });
     let account = Arc::clone(&memory);
     let serve = move |stream| async move {
         let stream = MinRateStream::new(stream, rate_window, rate_min);
@@ -183,39 +186,11 @@ fn serve_connection(
         let stream = InspectReader::new(stream, move |input: &[u8]| {
             input_memory.record_input(input.len());
         });
-        let request_memory = Arc::clone(&memory);
         let respond = move |request: hyper::Request<Incoming>| {
             if request.version() < Version::HTTP_2 {
-                request_memory.record_input_consumed();
+                connection.memory.record_input_consumed();
             }
-            let mut request = request.map(Body::new);
-            request.extensions_mut().insert(Arc::clone(&request_memory));
-            request.extensions_mut().insert(client);
-            request
-                .extensions_mut()
-                .insert(ShutdownSignal(closing.clone()));
-            request.extensions_mut().insert(Arc::clone(&slot));
-            let router = router.clone();
-            let closing = closing.clone();
-            let version = request.version();
-            async move {
-                let mut response = router.oneshot(request).await?;
-                // Announce the shutdown with `Connection: close`, except on HTTP/2, which has its
-                // own mechanism.
-                if *closing.borrow() && version < Version::HTTP_2 {
-                    let close = HeaderValue::from_static("close");
-                    response.headers_mut().insert(CONNECTION, close);
-                }
-                // Remove the `Content-Length: 0` that the router sets for an empty body, because it
-                // is wrong for these statuses (RFC 9110, section 8.6).
-                if matches!(
-                    response.status(),
-                    StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
-                ) {
-                    response.headers_mut().remove(CONTENT_LENGTH);
-                }
-                Ok(response)
-            }
+            router.respond(Some(Arc::clone(&connection)), request.map(Body::new))
         };
         let served = match tls {
             None => serve_http1(stream, respond, idle_max, watcher).await,
@@ -241,7 +216,7 @@ fn serve_connection(
             stats.count_timeout();
         }
     };
-    connection.serve(stream, move |stream| account.run(Box::pin(serve(stream))))
+    slot.serve(stream, move |stream| account.run(Box::pin(serve(stream))))
 }
 
 async fn serve_http1<I, R, F>(

@@ -3,11 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, BodyDataStream};
 use axum::http::Request as HttpRequest;
 use futures_util::StreamExt as _;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, Router, router};
 use quorate_protocol::{Header, Rejection, Request, Response};
 use serde_json::{Value as Json, json};
 use tokio::sync::oneshot;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_LENGTH;
-use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response as HttpResponse;
 use bytes::Bytes;
@@ -15,8 +14,9 @@ use http_body_util::BodyExt as _;
 
 use super::render::empty;
 use super::{degraded, explain};
+use crate::http::connection::Connection;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::shared::connections::{ConnectionStats, OpenConnection};
+use crate::shared::connections::ConnectionStats;
 use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 
 /// Responses up to this size are not counted, so that errors and health checks reach a client even
@@ -82,18 +82,17 @@ impl MemoryGuard {
 }
 
 impl ResponseMemory {
-    /// Creates the account in `pool` for the client that sent this request.
+    /// Creates the account in `pool` for the client with this credential and connection.
     pub(crate) fn new(
         pool: &Arc<ResourcePool>,
         credential: Option<Arc<str>>,
-        parts: &Parts,
+        connection: Option<&Connection>,
     ) -> Self {
-        let connection = parts.extensions.get::<Arc<OpenConnection>>();
         ResponseMemory {
             shares: Arc::clone(pool),
-            client: parts.extensions.get().copied(),
+            client: connection.map(|connection| connection.client),
             credential,
-            stats: connection.map(|connection| Arc::clone(&connection.stats)),
+            stats: connection.map(|connection| Arc::clone(&connection.slot.stats)),
         }
     }
 

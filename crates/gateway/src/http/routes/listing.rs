@@ -72,7 +72,7 @@ pub(crate) async fn list_keys(
     let is_stream = accept::wants_ndjson(&parts.headers);
     let request = ListingRequest::new(bucket, params, is_stream, parts)?;
     if is_stream {
-        let memory = gateway.response_memory(parts);
+        let memory = gateway.response_memory();
         let reservation = memory.reserve(PAGE_BYTES_MAX)?;
         respond_with_stream(gateway.backend.clone(), request, memory, reservation).await
     } else {

@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use tokio::time::timeout;
 
-use crate::http::gateway::{Gateway, ShutdownSignal};
+use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, Target};
 use crate::http::request::params::{self, Operation, Params};
@@ -46,7 +46,7 @@ pub(crate) async fn handle_lock_request(
         let wait = Duration::from_millis(params.wait_ms.into());
         let has_advanced = tokio::select! {
             result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
-            Some(()) = ShutdownSignal::wait(parts.extensions.get().cloned()) => false,
+            () = gateway.wait_for_shutdown() => false,
         };
         // Retry the request, unless the queue has not advanced and the client's wait equals its
         // heartbeat interval. Such a client polls in a loop and retries by itself, so skipping the

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::listing::render_item;
-use crate::http::gateway::{Gateway, ShutdownSignal};
+use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, decode_segment};
 use crate::http::request::params;
@@ -110,7 +110,7 @@ async fn respond(
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
     }
-    let guard = WatchGuard::new(parts.extensions.get());
+    let guard = gateway.count_watch();
     let first = timeout(FIRST_EVENT_TIME, watch.next()).await.ok();
     let events = EventStream {
         next: first.transpose().inspect_err(|_| guard.count_failure())?,
@@ -120,8 +120,7 @@ async fn respond(
         readiness: ReadinessCheck::default(),
         bucket,
         gateway: gateway.clone(),
-        memory: gateway.response_memory(parts),
-        closing: parts.extensions.get().cloned(),
+        memory: gateway.response_memory(),
     };
     let chunks = stream::unfold(Some(Box::new(events)), async |events| {
         let mut events = events?;
@@ -235,16 +234,15 @@ struct EventStream {
     bucket: String,
     gateway: Gateway,
     memory: ResponseMemory,
-    closing: Option<ShutdownSignal>,
 }
 
 impl EventStream {
     /// Waits for the next chunk of the response. Returns `None` when the frontend shuts down.
     async fn next_chunk(&mut self) -> Option<Result<Vec<Bytes>, Problem>> {
-        let shutdown = ShutdownSignal::wait(self.closing.clone());
+        let shutdown = self.gateway.wait_for_shutdown();
         tokio::select! {
             biased;
-            Some(()) = shutdown => None,
+            () = shutdown => None,
             chunk = self.wait_for_chunk() => Some(chunk),
         }
     }

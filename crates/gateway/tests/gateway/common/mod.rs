@@ -7,14 +7,13 @@ mod document;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_access::{AccessTable, AuthError, Credential, Grant};
 use quorate_gateway::{
     AccessRules, Backend, BoxFuture, ConnectionStats, HttpFrontend, Limits, MetricsFormat, NodeSet,
-    Probe, router,
+    Probe, Router, router,
 };
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition, Consistency,

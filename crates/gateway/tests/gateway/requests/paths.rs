@@ -1,8 +1,5 @@
 //! Paths, methods and routes.
 
-use axum::body::Body;
-use axum::http::Request as HttpRequest;
-
 use super::KEY;
 use crate::common::{Reply, TestGateway};
 
@@ -179,21 +176,4 @@ async fn probes() {
     let problem = reply.problem(503, "not-ready");
     assert_eq!(problem["detail"], "the layout is not known yet");
     assert_eq!(reply.header("retry-after"), "1");
-}
-
-#[tokio::test]
-async fn other_routes_can_be_added() {
-    let http = TestGateway::new();
-    let router = http
-        .router
-        .clone()
-        .route("/metrics", axum::routing::get(|| async { "m" }));
-    let http = TestGateway { router, ..http };
-    http.put(KEY, "x").await.is(204);
-    http.get("/healthz").await.is(200);
-    let request = HttpRequest::get("/metrics").body(Body::empty()).unwrap();
-    let response = tower::ServiceExt::oneshot(http.router.clone(), request)
-        .await
-        .unwrap();
-    assert_eq!(response.status(), 200);
 }

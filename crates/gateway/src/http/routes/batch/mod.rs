@@ -74,7 +74,7 @@ pub(crate) async fn respond(
         gateway: gateway.clone(),
         parts: parts.clone(),
         params,
-        memory: gateway.response_memory(parts),
+        memory: gateway.response_memory(),
         _permit: permit,
     };
     let execution = BatchExecution::new(batch, operations);
@@ -135,7 +135,7 @@ async fn execute_atomic(
             return metadata.attach(Err(render::failure_to_problem(operation, failure)));
         }
     };
-    let memory = gateway.response_memory(parts);
+    let memory = gateway.response_memory();
     let mut body = vec![Bytes::from_static(b"{\"results\":[")];
     for (index, (operation, response)) in operations.into_iter().zip(responses).enumerate() {
         let writer = ResultWriter {
