@@ -18,10 +18,9 @@ use tracing::Instrument as _;
 
 use super::authentication::{is_admin_path, is_public_path};
 use super::connection::Connection;
-use super::gateway::{Gateway, QuotaChargedMarker, discard_body};
+use super::gateway::{Gateway, discard_body};
 use super::node_set::NodeSet;
 use super::problem::{Problem, ProblemKind};
-use super::request::charged_body::charge_body;
 use super::request::key_path::Target;
 use super::request::request_id::{self, REQUEST_ID};
 use super::response::compression;
@@ -96,7 +95,7 @@ impl Dispatcher {
         let handled = match sender {
             Ok(sender) => {
                 let gateway = self.gateway.for_client(sender, connection);
-                let handling = pin!(handle_with_quota(&gateway, &*self.nodes, &parts, body));
+                let handling = pin!(handle_request(&gateway, &*self.nodes, &parts, body));
                 handling.instrument(span).await.and_then(|response| {
                     let memory = gateway.response_memory();
                     let response = memory.reserve_for_response(&parts.method, response)?;
@@ -157,33 +156,13 @@ fn check_connection_limit_exemption(
 }
 
 /// Handles a request, subject to the permissions and rate limits of its credential.
-async fn handle_with_quota(
+async fn handle_request(
     gateway: &Gateway,
     nodes: &dyn NodeSet,
     parts: &Parts,
     body: Body,
 ) -> Result<HttpResponse, Problem> {
-    let Some(name) = &gateway.credential else {
-        return handle_request(gateway, nodes, parts, body).await;
-    };
-    let body = charge_body(&gateway.quotas, name, body);
-    if let Err(exceeded) = gateway.quotas.admit(name) {
-        discard_body(&parts.headers, body);
-        return Err(Problem::too_many_requests(name, exceeded));
-    }
-    let response = handle_request(gateway, nodes, parts, body).await?;
-    match response.extensions().get::<QuotaChargedMarker>() {
-        Some(QuotaChargedMarker) => Ok(response),
-        None => Ok(response.map(|body| charge_body(&gateway.quotas, name, body))),
-    }
-}
-
-async fn handle_request(
-    gateway: &Gateway,
-    nodes: &dyn NodeSet,
-    parts: &Parts,
-    mut body: Body,
-) -> Result<HttpResponse, Problem> {
+    let mut body = gateway.charge_body(body);
     let (route, in_flight) = match admit_request(gateway, parts, &mut body).await {
         Ok(admitted) => admitted,
         Err(problem) => {
@@ -192,7 +171,8 @@ async fn handle_request(
         }
     };
     let backend = &gateway.backend;
-    match route {
+    // Every request allocates and moves this future, so box all handlers but the most frequent.
+    let response = match route {
         Route::Key(operation, path) => {
             keys::handle_key_request(gateway, parts, operation, path, body).await
         }
@@ -203,42 +183,51 @@ async fn handle_request(
             drop(in_flight);
             Box::pin(locks::handle_lock_request(gateway, parts, operation, path)).await
         }
-        Route::List(bucket) => listing::list_keys(gateway, parts, bucket).await,
+        Route::List(bucket) => Box::pin(listing::list_keys(gateway, parts, bucket)).await,
         Route::Count(bucket) => Box::pin(prefixes::count(gateway, parts, bucket)).await,
         Route::DeletePrefix(bucket) => Box::pin(prefixes::delete(gateway, parts, bucket)).await,
         Route::GetTtl(path) => Box::pin(ttl::get(gateway, parts, path)).await,
         Route::WatchPrefix(bucket) => Box::pin(watch::watch_prefix(gateway, parts, bucket)).await,
-        Route::Batch => batch::respond(gateway, parts, body).await,
-        Route::ListBuckets => buckets::list(backend, parts).await,
-        Route::GetBucket(name) => buckets::get(backend, parts, name).await,
-        Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
-        Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
+        Route::Batch => Box::pin(batch::respond(gateway, parts, body)).await,
+        Route::ListBuckets => Box::pin(buckets::list(backend, parts)).await,
+        Route::GetBucket(name) => Box::pin(buckets::get(backend, parts, name)).await,
+        Route::PutBucket(name) => Box::pin(buckets::put(gateway, parts, name, body)).await,
+        Route::DropBucket(name) => Box::pin(buckets::delete(backend, parts, name)).await,
         Route::Credential => credential::get(backend),
-        Route::Metrics => cluster::metrics(backend, nodes, parts).await,
-        Route::Overview => cluster::get_overview(backend, parts).await,
-        Route::Layout => Ok(render::ok(
-            JSON,
-            cluster::fetch_layout_json(backend, parts).await?,
-        )),
-        Route::Plan => cluster::get_layout_plan(backend, parts).await,
-        Route::Progress => cluster::get_layout_progress(backend, parts).await,
-        Route::Repair => repair::handle_repair(backend, parts).await,
-        Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
-        Route::PutExperiment => experiment::put(gateway, parts, body).await,
+        Route::Metrics => Box::pin(cluster::metrics(backend, nodes, parts)).await,
+        Route::Overview => Box::pin(cluster::get_overview(backend, parts)).await,
+        Route::Layout => {
+            let layout = Box::pin(cluster::fetch_layout_json(backend, parts)).await?;
+            Ok(render::ok(JSON, layout))
+        }
+        Route::Plan => Box::pin(cluster::get_layout_plan(backend, parts)).await,
+        Route::Progress => Box::pin(cluster::get_layout_progress(backend, parts)).await,
+        Route::Repair => Box::pin(repair::handle_repair(backend, parts)).await,
+        Route::GetExperiment => {
+            let experiment = Box::pin(backend.experiment(None)).await?;
+            Ok(render::ok_json(&experiment))
+        }
+        Route::PutExperiment => Box::pin(experiment::put(gateway, parts, body)).await,
         Route::Health => probes::liveness(nodes, parts),
         Route::Readiness => probes::readiness(nodes, parts),
         Route::OpenApi => Ok(openapi::respond()),
         Route::Console(file) => Ok(file.respond()),
+    }?;
+    // These routes charge the values that they read, even if the response omits them.
+    if matches!(route, Route::Key(..) | Route::Batch) {
+        return Ok(response);
     }
+    Ok(response.map(|body| gateway.charge_body(body)))
 }
 
-/// Resolves a request's route, applies load shedding, and rejects inputs that the route does not
-/// accept.
+/// Applies the rate limit, resolves a request's route, applies load shedding, and rejects inputs
+/// that the route does not accept.
 async fn admit_request<'a>(
     gateway: &Gateway,
     parts: &'a Parts,
     body: &mut Body,
 ) -> Result<(Route<'a>, Option<InFlightGuard>), Problem> {
+    gateway.admit_request()?;
     let route = Route::resolve(parts)?;
     let mut in_flight = None;
     if matches!(

@@ -13,6 +13,7 @@ use quorate_protocol::{Explanation, Header, KeyContent, KeyResponse, Request, Re
 
 use super::connection::Connection;
 use super::problem::{Problem, ProblemKind};
+use super::request::charged_body::charge_body;
 use super::request::params::Params;
 use super::request::{body, session, trace};
 use super::response::memory::ResponseMemory;
@@ -32,7 +33,7 @@ pub(crate) struct Gateway {
     pub(crate) limits: Limits,
     pub(crate) quotas: Arc<Quotas>,
     /// The name of the client's credential, if it has one.
-    pub(crate) credential: Option<Arc<str>>,
+    credential: Option<Arc<str>>,
     /// `None` for requests that did not come over a socket, as in tests.
     connection: Option<Arc<Connection>>,
     pools: Arc<Pools>,
@@ -47,11 +48,6 @@ struct Pools {
     watches: Arc<WatchRegistry>,
     accounts: Arc<WatchUsageTracker>,
 }
-
-/// Marks a response whose values were charged to the client's quota when they were read, so that
-/// its body is not charged again.
-#[derive(Clone, Copy)]
-pub(crate) struct QuotaChargedMarker;
 
 /// Metadata that accompanies a backend response.
 #[derive(Default)]
@@ -72,7 +68,6 @@ impl ResponseMetadata {
         mut response: Result<HttpResponse, Problem>,
     ) -> Result<HttpResponse, Problem> {
         if let Ok(response) = &mut response {
-            response.extensions_mut().insert(QuotaChargedMarker);
             fencing::attach(response, self.token);
         }
         let response = explain::attach(response, self.explanation.as_ref());
@@ -137,6 +132,24 @@ impl Gateway {
     /// Counts an open watch in the statistics of the connection's frontend.
     pub(crate) fn count_watch(&self) -> WatchGuard {
         WatchGuard::new(self.connection.as_ref().map(|connection| &connection.slot))
+    }
+
+    /// Charges a request to the client's rate limit, or rejects it if a limit is exhausted.
+    pub(crate) fn admit_request(&self) -> Result<(), Problem> {
+        let Some(credential) = &self.credential else {
+            return Ok(());
+        };
+        self.quotas
+            .admit(credential)
+            .map_err(|exceeded| Problem::too_many_requests(credential, exceeded))
+    }
+
+    /// Charges the bytes of a body to the client's rate limit as they are transferred.
+    pub(crate) fn charge_body(&self, body: Body) -> Body {
+        match &self.credential {
+            Some(credential) => charge_body(&self.quotas, credential, body),
+            None => body,
+        }
     }
 
     /// Charges `count` additional requests to the client's rate limit.

@@ -36,7 +36,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::{Options, Request, Response, Write};
 use serde_json::Value as Json;
 
-use crate::http::gateway::{Gateway, QuotaChargedMarker, discard_body};
+use crate::http::gateway::{Gateway, discard_body};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
 use crate::http::request::{headers, json_body};
@@ -162,9 +162,7 @@ async fn execute_atomic(
 /// Builds a streaming JSON response from chunks whose memory is already reserved.
 fn build_json_response(chunks: impl Stream<Item = Bytes> + Send + 'static) -> HttpResponse {
     let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
-    let mut response = render::ok(render::JSON, body);
-    response.extensions_mut().insert(QuotaChargedMarker);
-    response
+    render::ok(render::JSON, body)
 }
 
 /// Parses the query parameters, which apply to all operations.
