@@ -9,7 +9,8 @@ use quorate_protocol::Revocations;
 
 use crate::grant::Grant;
 use crate::role::Role;
-use crate::table::{AccessTable, CredentialKind, format_token, hash_token};
+use crate::table::{AccessTable, CredentialKind, format_token};
+use crate::token_hash::TokenHash;
 
 /// The hash of a cluster's first token. It is not a secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,7 +26,7 @@ impl FirstToken {
     #[must_use]
     pub fn generate(random: [u8; 32]) -> (FirstToken, String) {
         let token = format_token(random);
-        let hash = hash_token(&token);
+        let hash = TokenHash::new(&token).hex;
         (FirstToken { hash }, token)
     }
 

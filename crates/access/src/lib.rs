@@ -45,12 +45,14 @@ mod principals;
 mod role;
 mod table;
 mod throttled_clients;
+mod token_hash;
 
 pub use first_token::FirstToken;
 pub use grant::{BucketPattern, Grant};
 pub use role::Role;
 pub use table::{AccessTable, AuthError, Credential, CredentialKind, TOKEN_PREFIX};
 pub use throttled_clients::ThrottledClients;
+pub use token_hash::TokenHash;
 
 /// The key under which the access table is stored in the system bucket
 /// ([`CLUSTER_BUCKET`](quorate_protocol::CLUSTER_BUCKET)).

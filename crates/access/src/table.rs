@@ -15,6 +15,7 @@ use crate::grant::Grant;
 use crate::has_all_roles;
 use crate::permissions::{RequiredPermission, Scope, required_permissions};
 use crate::role::Role;
+use crate::token_hash::TokenHash;
 
 /// The prefix of bearer tokens, which lets secret scanners recognise them in source code.
 pub const TOKEN_PREFIX: &str = "quorate-access-1.";
@@ -300,7 +301,14 @@ impl AccessTable {
     ) -> Result<String, String> {
         let token = format_token(random);
         let kind = CredentialKind::Token;
-        self.add(hash_token(&token), name, kind, grant, now_s, expires_s)?;
+        self.add(
+            TokenHash::new(&token).hex,
+            name,
+            kind,
+            grant,
+            now_s,
+            expires_s,
+        )?;
         Ok(token)
     }
 
@@ -491,13 +499,12 @@ impl AccessTable {
     /// As [`AccessTable::find_token_credential`].
     pub fn authenticate(
         &self,
-        token: &str,
+        token: &TokenHash,
         revoked: &Revocations,
         now_s: u64,
     ) -> Result<&Arc<Credential>, AuthError> {
-        let key = hash_token(token);
-        let found = self.find(&key, CredentialKind::Token, now_s)?;
-        if revoked.tokens().contains(&key) {
+        let found = self.find(&token.hex, CredentialKind::Token, now_s)?;
+        if revoked.tokens().contains(&token.hex) {
             return Err(AuthError::Revoked(found.name.clone(), 0));
         }
         Ok(found)
@@ -508,7 +515,7 @@ impl AccessTable {
     /// # Errors
     /// [`AuthError`] if there is none, or if it is not valid now.
     pub fn find_token_credential(&self, token: &str, now_s: u64) -> Result<&Credential, AuthError> {
-        self.find(&hash_token(token), CredentialKind::Token, now_s)
+        self.find(&TokenHash::new(token).hex, CredentialKind::Token, now_s)
             .map(Arc::as_ref)
     }
 
@@ -565,12 +572,6 @@ pub(crate) fn format_token(random: [u8; 32]) -> String {
     format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random))
 }
 
-/// The hash under which a token is stored. A token has 256 random bits, so no one can guess it from
-/// its hash, and a fast hash function is sufficient.
-pub(crate) fn hash_token(token: &str) -> String {
-    blake3::hash(token.as_bytes()).to_hex().to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_protocol::{Action, Get, KeyWrite, Options, Write};
@@ -616,7 +617,7 @@ mod tests {
             "shop",
             &token[1..],
             &format!("{token}A"),
-            &hash_token(&token),
+            &TokenHash::new(&token).hex,
         ] {
             assert_eq!(
                 table.find_token_credential(wrong, 5),
@@ -625,7 +626,7 @@ mod tests {
         }
         assert!(
             table
-                .find_certificate_credential(&hash_token(&token), 5)
+                .find_certificate_credential(&TokenHash::new(&token).hex, 5)
                 .is_err()
         );
     }
@@ -734,7 +735,7 @@ mod tests {
         let token = original
             .add_token("a", grant(Role::Read), 1, None, [1; 32])
             .unwrap();
-        let key = hash_token(&token);
+        let key = TokenHash::new(&token).hex;
         for (field, value) in [
             ("networks", json!(["10.0.0.0/8"])),
             ("quota", json!({"requests": 5})),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use quorate_access::{AuthError, Credential};
+use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_client::Client;
 use quorate_client::internal::NodeDescription;
 use quorate_gateway::{
@@ -292,7 +292,7 @@ impl Backend for RemoteCluster {
         }
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    fn credential(&self, token: &TokenHash) -> Result<Arc<Credential>, AuthError> {
         self.access.credential_for_token(token)
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_access::audit::{Actor, Protocol};
-use quorate_access::{AuthError, Credential};
+use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
 use super::backend::{Backend, Experiment, RequestSource, unix_time};
@@ -48,7 +48,7 @@ pub enum RouteScope {
 /// The credential of a request.
 #[derive(Clone)]
 pub(crate) struct RequestCredential {
-    token: Arc<str>,
+    token: Arc<TokenHash>,
     /// The credential's name.
     pub(crate) name: Arc<str>,
 }
@@ -59,13 +59,14 @@ impl RequestCredential {
         backend: &dyn Backend,
         token: &str,
     ) -> Result<RequestCredential, AuthError> {
-        let mut found = backend.credential(token);
+        let token = Arc::new(TokenHash::new(token));
+        let mut found = backend.credential(&token);
         if found.as_ref().is_err_and(AuthError::may_be_outdated) {
             backend.refresh_credentials().await;
-            found = backend.credential(token);
+            found = backend.credential(&token);
         }
         Ok(RequestCredential {
-            token: token.into(),
+            token,
             name: found?.name.as_str().into(),
         })
     }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_access::{AuthError, Credential};
+use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_protocol::{Flow, Header, MissingResource, Rejection, Request, Response};
 use quorate_ring::Layout;
 use serde::{Deserialize, Serialize};
@@ -93,7 +93,7 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason why the token is not accepted.
-    fn credential(&self, _token: &str) -> Result<Arc<Credential>, AuthError> {
+    fn credential(&self, _token: &TokenHash) -> Result<Arc<Credential>, AuthError> {
         Err(AuthError::Unknown)
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate_access::{AuthError, Credential, Role};
+use quorate_access::{AuthError, Credential, Role, TokenHash};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, SharedRedisState};
 use quorate_protocol::{Consistency, Header, KeyResponse, Rejection, Request, Response};
 use tokio::net::TcpListener;
@@ -94,7 +94,7 @@ impl Backend for HoldingBackend {
         self.store.ready()
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    fn credential(&self, token: &TokenHash) -> Result<Arc<Credential>, AuthError> {
         self.store.credential(token)
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_access::{AuthError, Credential};
+use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{Flow, Header, Request, Response};
 
@@ -44,7 +44,7 @@ impl Backend for OverloadedStore {
         Ok(())
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    fn credential(&self, token: &TokenHash) -> Result<Arc<Credential>, AuthError> {
         self.store.credential(token)
     }
 }

@@ -17,7 +17,9 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, io};
 
 use bytes::Bytes;
-use quorate_access::{ACCESS_KEY, AccessTable, AuthError, Credential, FirstToken, has_all_roles};
+use quorate_access::{
+    ACCESS_KEY, AccessTable, AuthError, Credential, FirstToken, TokenHash, has_all_roles,
+};
 use quorate_protocol::{
     CLUSTER_BUCKET, Flow, Get, Header, KeyContent, KeyResponse, Options, Quorum, Rejection,
     Request, Response, Revocations,
@@ -174,7 +176,10 @@ impl CredentialCache {
     }
 
     /// Returns the credential that a bearer token belongs to.
-    pub(crate) fn credential_for_token(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    pub(crate) fn credential_for_token(
+        &self,
+        token: &TokenHash,
+    ) -> Result<Arc<Credential>, AuthError> {
         if self.is_node_removed.load(Ordering::Relaxed) {
             return Err(AuthError::NodeRemoved);
         }
@@ -575,7 +580,7 @@ mod tests {
         assert!(load(dir.path(), false).is_none());
         let (reader, access) = CredentialCache::new(None);
         assert_eq!(
-            access.credential_for_token(&token),
+            access.credential_for_token(&TokenHash::new(&token)),
             Err(AuthError::NotLoaded)
         );
         let saving = tokio::spawn(save_changes(access, dir.path().to_owned()));
@@ -590,7 +595,7 @@ mod tests {
         // quorum.
         let (mut reader, mut access) = CredentialCache::new(load(dir.path(), false));
         assert_eq!(
-            access.credential_for_token(&token),
+            access.credential_for_token(&TokenHash::new(&token)),
             Err(AuthError::NotLoaded)
         );
         reader.alone_from = Instant::now();
@@ -599,10 +604,19 @@ mod tests {
             () = reader.run(no_quorum) => unreachable!("it never returns"),
             changed = access.known.changed() => changed.unwrap(),
         }
-        assert_eq!(access.credential_for_token(&token).unwrap().name, "token-1");
+        assert_eq!(
+            access
+                .credential_for_token(&TokenHash::new(&token))
+                .unwrap()
+                .name,
+            "token-1"
+        );
         // An unknown token may have been created since the credentials were saved.
         let (_, new) = table_with(2);
-        assert_eq!(access.credential_for_token(&new), Err(AuthError::NotLoaded));
+        assert_eq!(
+            access.credential_for_token(&TokenHash::new(&new)),
+            Err(AuthError::NotLoaded)
+        );
         assert!(load(dir.path(), true).is_none(), "it was restored");
         assert!(load(dir.path(), false).is_none(), "it was deleted");
         fs::write(dir.path().join(FILE), "{").unwrap();
@@ -633,7 +647,7 @@ mod tests {
             () = reader.run(send_request) => unreachable!("it never returns"),
             known = access.known.wait_for(is_revoked) => drop(known.unwrap()),
         }
-        assert!(access.credential_for_token(&token).is_ok());
+        assert!(access.credential_for_token(&TokenHash::new(&token)).is_ok());
     }
 
     /// A node loses its quorum after it has read the credentials.
@@ -652,9 +666,15 @@ mod tests {
         };
         let changes = async {
             access.known.changed().await.unwrap();
-            assert_eq!(access.credential_for_token(&new), Err(AuthError::Unknown));
+            assert_eq!(
+                access.credential_for_token(&TokenHash::new(&new)),
+                Err(AuthError::Unknown)
+            );
             access.known.changed().await.unwrap();
-            assert_eq!(access.credential_for_token(&new), Err(AuthError::NotLoaded));
+            assert_eq!(
+                access.credential_for_token(&TokenHash::new(&new)),
+                Err(AuthError::NotLoaded)
+            );
         };
         tokio::select! {
             () = reader.run(send_request) => unreachable!("it never returns"),
@@ -673,13 +693,16 @@ mod tests {
         let send_request = async |_: Header, _| response_with(&stored.borrow());
         let client = async {
             access.known.clone().changed().await.unwrap();
-            assert!(access.credential_for_token(&old).is_ok());
-            assert_eq!(access.credential_for_token(&new), Err(AuthError::Unknown));
+            assert!(access.credential_for_token(&TokenHash::new(&old)).is_ok());
+            assert_eq!(
+                access.credential_for_token(&TokenHash::new(&new)),
+                Err(AuthError::Unknown)
+            );
             table.merge(new_table);
             stored.replace(table);
             let began = Instant::now();
             access.refresh().await;
-            assert!(access.credential_for_token(&new).is_ok());
+            assert!(access.credential_for_token(&TokenHash::new(&new)).is_ok());
             assert!(began.elapsed() < REFRESH_INTERVAL / 2);
         };
         tokio::select! {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate_access::{AuthError, Credential};
+use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_gateway::{
     Backend, BoxFuture, Experiment, REJECTION_DELAY, RequestSource, experiments_unsupported,
 };
@@ -191,7 +191,7 @@ impl Backend for RoutingBackend {
         }
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    fn credential(&self, token: &TokenHash) -> Result<Arc<Credential>, AuthError> {
         self.own.access.credential_for_token(token)
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::body::Body;
 use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
 use bytes::Bytes;
-use quorate_access::{AccessTable, AuthError, Credential, Grant};
+use quorate_access::{AccessTable, AuthError, Credential, Grant, TokenHash};
 use quorate_gateway::{
     AccessRules, Backend, BoxFuture, ConnectionStats, HttpFrontend, Limits, MetricsFormat, NodeSet,
     Probe, Router, router,
@@ -429,10 +429,12 @@ impl Backend for Store {
         })
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    fn credential(&self, token: &TokenHash) -> Result<Arc<Credential>, AuthError> {
         let state = self.state();
-        let found = state.access.find_token_credential(token, NOW_S)?;
-        Ok(Arc::new(found.clone()))
+        let found = state
+            .access
+            .authenticate(token, &Default::default(), NOW_S)?;
+        Ok(Arc::clone(found))
     }
 
     fn ready(&self) -> Result<(), String> {
