@@ -44,6 +44,10 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 );
 /// Prevents other sites from embedding a response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+const SAME_ORIGIN: HeaderValue = HeaderValue::from_static("same-origin");
+/// Caches may store a response, but must revalidate it before each use.
+const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
+const NO_SNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 
 /// State shared by all requests to one address.
 pub(super) struct Dispatcher {
@@ -113,18 +117,17 @@ impl Dispatcher {
         if over_limit.is_some() && parts.version < Version::HTTP_2 {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        headers.insert(REQUEST_ID, id.clone());
+        headers.insert(REQUEST_ID, id);
         headers.insert(DATE, date_header(unix_time(backend)));
-        // Caches may store a response, but must revalidate it before each use.
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        headers.insert(CACHE_CONTROL, NO_CACHE);
         // Keep an existing content security policy, because the web console sets its own.
         headers.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
-        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+        headers.insert(X_CONTENT_TYPE_OPTIONS, NO_SNIFF);
+        headers.insert(RESOURCE_POLICY, SAME_ORIGIN);
         backend.record_response_status(response.status().as_u16());
         tracing::debug!(
             target: "quorate_http",
-            request_id = id.to_str().unwrap_or_default(),
+            request_id = response.headers()[REQUEST_ID].to_str().unwrap_or_default(),
             trace_id = format_args!("{:032x}", trace.trace_id),
             method = %bounded(&parts.method),
             path = bounded(parts.uri.path()),

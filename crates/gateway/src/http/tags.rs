@@ -28,7 +28,7 @@ pub(crate) fn entity_tag(dot: &str) -> String {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b":.@/_-".contains(&byte));
     if is_plain {
-        format!("\"{dot}\"")
+        ["\"", dot, "\""].concat()
     } else {
         format!("\"={}\"", URL_SAFE_NO_PAD.encode(dot))
     }

@@ -25,7 +25,7 @@ pub(crate) fn preferred_sibling_format(headers: &HeaderMap) -> SiblingFormat {
 }
 
 /// The media ranges of `Accept`, with their weights.
-fn media_ranges(headers: &HeaderMap) -> Vec<(String, u16)> {
+fn media_ranges(headers: &HeaderMap) -> Vec<(&str, u16)> {
     headers
         .get_all(ACCEPT)
         .iter()
@@ -45,7 +45,9 @@ pub(crate) fn wants_ndjson(headers: &HeaderMap) -> bool {
 /// Whether `Accept` explicitly lists server-sent events, with at least the weight of JSON.
 pub(crate) fn wants_event_stream(headers: &HeaderMap) -> bool {
     let ranges = media_ranges(headers);
-    let is_named = ranges.iter().any(|(range, _)| range == "text/event-stream");
+    let is_named = ranges
+        .iter()
+        .any(|(range, _)| range.eq_ignore_ascii_case("text/event-stream"));
     is_named
         && media_type_weight(&ranges, "text", "event-stream")
             >= media_type_weight(&ranges, "application", "json").max(1)
@@ -59,9 +61,9 @@ pub(crate) fn wants_open_metrics(headers: &HeaderMap) -> bool {
 }
 
 /// Parses one media range and its weight in thousandths. Parameters other than `q` are ignored.
-fn parse_media_range(text: &str) -> Option<(String, u16)> {
+fn parse_media_range(text: &str) -> Option<(&str, u16)> {
     let mut parts = text.split(';').map(str::trim);
-    let range = parts.next()?.to_ascii_lowercase();
+    let range = parts.next()?;
     let mut weight = 1000;
     for parameter in parts {
         if let Some((name, value)) = parameter.split_once('=')
@@ -78,14 +80,18 @@ fn parse_media_range(text: &str) -> Option<(String, u16)> {
 }
 
 /// The weight of a media type, from the most specific range that covers it.
-fn media_type_weight(ranges: &[(String, u16)], kind: &str, subtype: &str) -> u16 {
+fn media_type_weight(ranges: &[(&str, u16)], kind: &str, subtype: &str) -> u16 {
     [
         format!("{kind}/{subtype}"),
         format!("{kind}/*"),
         "*/*".to_owned(),
     ]
     .iter()
-    .find_map(|wanted| ranges.iter().find(|(range, _)| range == wanted))
+    .find_map(|wanted| {
+        ranges
+            .iter()
+            .find(|(range, _)| range.eq_ignore_ascii_case(wanted))
+    })
     .map_or(0, |(_, weight)| *weight)
 }
 

@@ -17,6 +17,9 @@ pub(crate) enum PercentError {
 /// Decodes exactly once: `%252F` becomes `%2F`, not `/`. A malformed escape is an error, because
 /// keeping it literally would let a typo silently address a different key.
 pub(crate) fn decode(text: &str) -> Result<String, PercentError> {
+    if !text.contains('%') {
+        return Ok(text.to_owned());
+    }
     let bytes = text.as_bytes();
     for (index, _) in bytes.iter().enumerate().filter(|(_, byte)| **byte == b'%') {
         let digits = bytes.get(index + 1..index + 3);

@@ -33,11 +33,21 @@ pub(crate) fn id_and_trace(headers: &HeaderMap) -> (HeaderValue, Trace) {
     });
     let id = match client_id {
         Some(client_id) => client_id.clone(),
-        // Hexadecimal digits are always a valid header value.
-        None => HeaderValue::from_str(&format!("{:032x}", trace.trace_id))
-            .unwrap_or(HeaderValue::from_static("unknown")),
+        None => to_request_id(trace.trace_id),
     };
     (id, trace)
+}
+
+/// Formats a trace id as 32 hexadecimal digits.
+fn to_request_id(trace_id: u128) -> HeaderValue {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let digits = trace_id.to_be_bytes().map(|byte| {
+        [
+            DIGITS[usize::from(byte >> 4)],
+            DIGITS[usize::from(byte & 15)],
+        ]
+    });
+    HeaderValue::from_bytes(digits.as_flattened()).expect("digits are a valid header value")
 }
 
 /// Rejects an invalid client-supplied id. The error response carries a generated id instead.

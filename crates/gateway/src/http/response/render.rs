@@ -24,6 +24,11 @@ use crate::http::tags::{CONTEXT, entity_tag};
 /// The number of siblings in a response.
 const SIBLINGS: HeaderName = HeaderName::from_static("quorate-siblings");
 
+/// The initial capacity of a response's header map. It covers the response to a get.
+const HEADERS_EXPECTED: usize = 12;
+
+const BYTES: HeaderValue = HeaderValue::from_static("bytes");
+
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub(crate) const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 pub(crate) const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");
@@ -117,7 +122,7 @@ pub(crate) fn respond(
     // Add the causal context header. Among writes, only a put has a context, because only a put
     // stores a value. The context is in base64url, which is always a valid header value.
     if !context.is_empty()
-        && let Ok(value) = HeaderValue::from_str(&encode_context(&context))
+        && let Ok(value) = HeaderValue::try_from(encode_context(&context))
     {
         response.headers_mut().insert(CONTEXT, value);
     }
@@ -143,7 +148,8 @@ fn key_not_found() -> Problem {
 
 /// Builds a `200 OK` response.
 pub(crate) fn ok(content_type: HeaderValue, body: impl Into<Body>) -> HttpResponse {
-    let mut response = HttpResponse::new(body.into());
+    let mut response = empty(StatusCode::OK);
+    *response.body_mut() = body.into();
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
@@ -157,6 +163,7 @@ pub(crate) fn ok_json(document: &impl Serialize) -> HttpResponse {
 pub(crate) fn empty(status: StatusCode) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     *response.status_mut() = status;
+    response.headers_mut().reserve(HEADERS_EXPECTED);
     response
 }
 
@@ -198,7 +205,7 @@ fn build_single_value_response(
     };
     let headers = response.headers_mut();
     if operation == Operation::Get {
-        headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        headers.insert(ACCEPT_RANGES, BYTES);
     }
     if matches!(
         selection,
@@ -221,7 +228,7 @@ fn build_single_value_response(
 
 /// Builds a response with the metadata of `value` as headers, and `data` as the body.
 fn build_value_response(value: &Value, data: Bytes) -> HttpResponse {
-    let mut response = HttpResponse::new(Body::empty());
+    let mut response = empty(StatusCode::OK);
     let headers = response.headers_mut();
     insert_metadata(value, headers);
     headers.insert(CONTENT_LENGTH, data.len().into());
