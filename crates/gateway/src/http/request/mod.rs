@@ -15,4 +15,5 @@ pub(crate) mod percent;
 pub(crate) mod request_id;
 pub(crate) mod selection;
 pub(crate) mod session;
+pub(crate) mod strict_json;
 pub(crate) mod trace;

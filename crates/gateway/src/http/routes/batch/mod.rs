@@ -34,11 +34,13 @@ use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::{Options, Request, Response, Write};
-use serde_json::Value as Json;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::http::gateway::{Gateway, discard_body};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
+use crate::http::request::strict_json::{StrictJson, members_deserializer};
 use crate::http::request::{headers, json_body};
 use crate::http::response::{fencing, render};
 use deadline::Deadline;
@@ -173,17 +175,19 @@ fn parse_params(parts: &Parts) -> Result<Params, Problem> {
 /// Parses a batch into its operations and its `atomic` flag. If an operation is malformed, the
 /// problem includes its index.
 fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>, bool), Problem> {
-    #[derive(serde::Deserialize)]
+    #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct RawBatch {
-        ops: Vec<Json>,
+        /// Checks only the type, because each operation reports its own errors.
+        ops: Vec<IgnoredAny>,
         #[serde(default)]
         atomic: bool,
     }
-    let json = json_body::parse_object(document, r#"{"ops": [...]}"#)?;
-    let batch: RawBatch = serde_json::from_value(json).map_err(|error| {
-        let detail = format!("invalid batch: {error}; expected {{\"ops\": [...]}}.");
-        Problem::malformed(detail)
+    const EXAMPLE: &str = r#"{"ops": [...]}"#;
+    let text = json_body::decode(document, EXAMPLE)?;
+    let mut members = json_body::parse_members(&text, EXAMPLE)?;
+    let batch = RawBatch::deserialize(members_deserializer(&members)).map_err(|error| {
+        Problem::malformed(format!("invalid batch: {error}; expected {EXAMPLE}."))
     })?;
     if batch.ops.len() > OPERATIONS_MAX {
         let detail = format!("batch too large (limit {OPERATIONS_MAX} operations).");
@@ -191,19 +195,19 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
             Problem::new(ProblemKind::InvalidArgument, detail).with_member("limit", OPERATIONS_MAX)
         );
     }
-    let operations: Vec<_> = batch
-        .ops
-        .into_iter()
-        .enumerate()
-        .map(|(index, json)| {
-            operation::parse_operation(json, options).map_err(|problem| {
-                problem
-                    .prefix_detail(&format!("ops[{index}]"))
-                    .with_member("index", index)
-            })
-        })
-        .collect::<Result<_, _>>()?;
-    let mut indexes = HashMap::new();
+    let Some(StrictJson::Array(items)) = members.remove("ops") else {
+        unreachable!("RawBatch requires an array");
+    };
+    let mut operations = Vec::with_capacity(items.len());
+    for (index, item) in items.into_iter().enumerate() {
+        let operation = operation::parse_operation(item, options).map_err(|problem| {
+            problem
+                .prefix_detail(&format!("ops[{index}]"))
+                .with_member("index", index)
+        })?;
+        operations.push(operation);
+    }
+    let mut indexes = HashMap::with_capacity(operations.len());
     for (index, (_, request)) in operations.iter().enumerate() {
         if let Some(first) = indexes.insert(request.target(), index) {
             return Err(Problem::new(

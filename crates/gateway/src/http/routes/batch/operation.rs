@@ -10,12 +10,12 @@ use quorate_protocol::{
     Action, ExpirySpec, Get, KeyWrite, NewValue, Options, Request, Value, Write,
 };
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
 use crate::http::problem::Problem;
 use crate::http::request::params::{self, Operation, ParamError};
-use crate::http::request::{conditions, headers, inputs, key_path};
+use crate::http::request::strict_json::{Members, StrictJson, members_deserializer};
+use crate::http::request::{conditions, headers, inputs, json_body, key_path};
 use crate::http::response::crdt;
 
 #[derive(Deserialize)]
@@ -27,11 +27,11 @@ struct RawGet {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawPut {
+struct RawPut<'a> {
     bucket: String,
     key: String,
     value: Option<String>,
-    value_base64: Option<String>,
+    value_base64: Option<&'a str>,
     content_type: Option<String>,
     #[serde(default)]
     meta: BTreeMap<String, String>,
@@ -66,32 +66,37 @@ struct RawChange {
 
 /// Parses an operation, and validates everything that does not require the backend.
 pub(crate) fn parse_operation(
-    json: Json,
+    json: StrictJson<'_>,
     options: Options,
 ) -> Result<(Operation, Request), Problem> {
-    let Json::Object(mut members) = json else {
+    let StrictJson::Object(mut members) = json else {
         return Err(Problem::malformed(
             "invalid operation: expected a JSON object.",
         ));
     };
-    let op = members.remove("op").unwrap_or_default();
-    let (operation, write) = match op.as_str().unwrap_or_default() {
+    let op = members.remove("op");
+    let name = match &op {
+        Some(StrictJson::Text(name)) => name,
+        _ => "",
+    };
+    let (operation, write) = match name {
         "get" => {
-            let RawGet { bucket, key } = deserialize_fields(members)?;
+            let RawGet { bucket, key } = deserialize_fields(&members)?;
             key_path::check_lengths(&bucket, &key)?;
             let get = Get::new(bucket, key, options);
             return Ok((Operation::Get, Request::Get(get)));
         }
-        "put" => (Operation::Put, build_put(deserialize_fields(members)?)?),
+        "put" => (Operation::Put, build_put(deserialize_fields(&members)?)?),
         "delete" => (
             Operation::Delete,
-            build_delete(deserialize_fields(members)?)?,
+            build_delete(deserialize_fields(&members)?)?,
         ),
         "change" => (
             Operation::Change,
-            build_change(deserialize_fields(members)?)?,
+            build_change(deserialize_fields(&members)?)?,
         ),
         _ => {
+            let op = op.map(Json::from).unwrap_or_default();
             return Err(Problem::malformed(format!(
                 "invalid 'op' {}: expected get, put, delete or change.",
                 params::truncate_for_error(&op.to_string())
@@ -137,7 +142,7 @@ pub(crate) fn check_options(
     })
 }
 
-fn build_put(raw: RawPut) -> Result<KeyWrite, Problem> {
+fn build_put(raw: RawPut<'_>) -> Result<KeyWrite, Problem> {
     let new = NewValue {
         value: Value {
             data: decode_value(raw.value, raw.value_base64)?,
@@ -195,15 +200,16 @@ fn decode_optional_context(raw: Option<String>) -> Result<Option<Bytes>, Problem
 }
 
 /// Deserialises an operation's fields. On failure, the problem names the invalid field.
-fn deserialize_fields<T: DeserializeOwned>(members: Map<String, Json>) -> Result<T, Problem> {
-    serde_path_to_error::deserialize(Json::Object(members)).map_err(|error| {
-        let location = match error.path().to_string() {
+fn deserialize_fields<'a, T: Deserialize<'a>>(members: &'a Members<'a>) -> Result<T, Problem> {
+    T::deserialize(members_deserializer(members)).map_err(|error| {
+        let path = json_body::error_path::<T>(members_deserializer(members));
+        let location = match path.to_string() {
             // No field path is needed: the error message already names the unknown or missing
             // member.
             path if path == "." => String::new(),
             path => format!("{path}: "),
         };
-        Problem::malformed(format!("{location}{}.", error.inner()))
+        Problem::malformed(format!("{location}{error}."))
     })
 }
 
@@ -221,7 +227,7 @@ fn parse_expiry(
     params::parse_expiry(ttl.as_deref(), ttl_if_new.as_deref())
 }
 
-fn decode_value(value: Option<String>, value_base64: Option<String>) -> Result<Bytes, Problem> {
+fn decode_value(value: Option<String>, value_base64: Option<&str>) -> Result<Bytes, Problem> {
     match (value, value_base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(text)) => match STANDARD.decode(text) {
