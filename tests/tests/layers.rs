@@ -241,7 +241,7 @@ fn gateway_imports_follow_the_layers() {
     ];
     assert_layers("gateway", &["shared"], shared);
     let http = &[
-        "connection_memory hints node_set slices tags",
+        "connection_memory hints node_set simd_base64 slices tags",
         "connection http2_input problem",
         "request",
         "response",

@@ -8,7 +8,8 @@
 //!   group of paths. Handlers access the store through `gateway`.
 //! - `request` parses requests, and `response` builds responses.
 //! - `problem` defines the error responses, and `node_set` the source of probes and metrics.
-//! - `tags` defines contexts and entity tags. `slices` processes large bodies incrementally.
+//! - `tags` defines contexts and entity tags. `slices` processes large bodies incrementally,
+//!   and `simd_base64` encodes their binary values.
 
 mod authentication;
 mod connection;
@@ -25,5 +26,6 @@ mod response;
 pub(crate) mod router;
 mod routes;
 pub(crate) mod serve;
+mod simd_base64;
 mod slices;
 mod tags;

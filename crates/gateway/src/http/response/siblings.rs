@@ -10,7 +10,6 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream;
 use quorate_protocol::{Explanation, LiveValue, Value, format_timestamp};
@@ -20,6 +19,7 @@ use super::value_headers::{insert_expires, insert_metadata};
 use crate::http::request::accept::SiblingFormat;
 use crate::http::request::headers::encode_context;
 use crate::http::request::request_id::random_u64;
+use crate::http::simd_base64::BASE64;
 
 /// How many bytes of a value are encoded at a time. It is a multiple of three, so that only the
 /// last base64 chunk can have padding.
@@ -65,7 +65,7 @@ impl BodyChunk {
                 }
                 text.into()
             }
-            BodyChunk::Base64(bytes) => STANDARD.encode(bytes).into(),
+            BodyChunk::Base64(bytes) => BASE64.encode(bytes).into(),
         }
     }
 }
@@ -241,6 +241,8 @@ fn multipart_body(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
 
 #[cfg(test)]
 mod tests {
+    use base64::engine::general_purpose::STANDARD;
+
     use super::*;
 
     fn live_value(dot: &str, data: impl Into<Bytes>, content_type: Option<&str>) -> LiveValue {

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_protocol::{
     Action, ExpirySpec, Get, KeyWrite, NewValue, Options, Request, Value, Write,
@@ -17,6 +16,7 @@ use crate::http::request::params::{self, Operation, ParamError};
 use crate::http::request::strict_json::{Members, StrictJson, members_deserializer};
 use crate::http::request::{conditions, headers, inputs, json_body, key_path};
 use crate::http::response::crdt;
+use crate::http::simd_base64::BASE64;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -230,7 +230,7 @@ fn parse_expiry(
 fn decode_value(value: Option<String>, value_base64: Option<&str>) -> Result<Bytes, Problem> {
     match (value, value_base64) {
         (Some(text), None) => Ok(text.into()),
-        (None, Some(text)) => match STANDARD.decode(text) {
+        (None, Some(text)) => match BASE64.decode(text) {
             Ok(data) => Ok(data.into()),
             Err(error) => Err(Problem::malformed(format!(
                 "invalid 'value_base64': {error}."
