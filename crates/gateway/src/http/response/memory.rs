@@ -57,12 +57,12 @@ impl Drop for Reservation {
 }
 
 /// Bytes of a response, with the memory that is reserved for it.
-struct GuardedBytes {
+struct GuardedBytes<M> {
     data: Bytes,
-    _memory: Arc<Reservation>,
+    _memory: M,
 }
 
-impl AsRef<[u8]> for GuardedBytes {
+impl<M> AsRef<[u8]> for GuardedBytes<M> {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -78,6 +78,14 @@ impl MemoryGuard {
                 _memory: Arc::clone(memory),
             }),
         }
+    }
+
+    /// Like [`MemoryGuard::attach_to`], for bytes that have several reservations.
+    pub(crate) fn attach_all(guards: Vec<MemoryGuard>, data: Bytes) -> Bytes {
+        Bytes::from_owner(GuardedBytes {
+            data,
+            _memory: guards,
+        })
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! By default, a key's siblings may total 32 MiB, and a third more in base64. A document is
 //! therefore a list of chunks that reference the backend response's bytes instead of copying them,
-//! and each chunk is JSON-encoded only when it is sent. The total length is known in advance, so
-//! `HEAD` can return it and `GET` needs no chunked transfer encoding.
+//! and each chunk of a large value is JSON-encoded only when it is sent. The total length is known
+//! in advance, so `HEAD` can return it and `GET` needs no chunked transfer encoding.
 
 use std::convert::Infallible;
 
@@ -24,6 +24,11 @@ use crate::http::simd_base64::BASE64;
 /// How many bytes of a value are encoded at a time. It is a multiple of three, so that only the
 /// last base64 chunk can have padding.
 const ENCODED_PIECE: usize = 48 * 1024;
+
+/// Values up to this size are encoded immediately, because a chunk of their own would cost more.
+const INLINE_BYTES_MAX: usize = 4 * 1024;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// A response body made of chunks that are encoded lazily.
 #[derive(Debug)]
@@ -53,19 +58,45 @@ impl BodyChunk {
     }
 
     fn bytes(self) -> Bytes {
+        if let BodyChunk::Raw(bytes) = self {
+            return bytes;
+        }
+        let mut encoded = Vec::new();
+        self.append_to(&mut encoded);
+        encoded.into()
+    }
+
+    fn append_to(&self, output: &mut Vec<u8>) {
         match self {
-            BodyChunk::Raw(bytes) => bytes,
-            BodyChunk::Text(bytes) => {
-                let mut text = Vec::with_capacity(bytes.len() + bytes.len() / 8);
-                for byte in bytes {
-                    match json_escape(byte) {
-                        Some(letter) => text.extend([b'\\', letter]),
-                        None => text.push(byte),
-                    }
-                }
-                text.into()
+            BodyChunk::Raw(bytes) => output.extend_from_slice(bytes),
+            BodyChunk::Text(bytes) => append_escaped(output, bytes),
+            BodyChunk::Base64(bytes) => {
+                let start = output.len();
+                output.resize(start + self.length() as usize, 0);
+                let encoded = BASE64.encode_slice(bytes, &mut output[start..]);
+                encoded.expect("the output has the encoded length");
             }
-            BodyChunk::Base64(bytes) => BASE64.encode(bytes).into(),
+        }
+    }
+}
+
+/// Appends a [text value](Value::text), escaped for a JSON string.
+fn append_escaped(output: &mut Vec<u8>, text: &[u8]) {
+    output.reserve(text.len() + text.len() / 8);
+    for block in text.chunks(32) {
+        // Without an early exit, the compiler tests a whole block at once.
+        let has_escapes = block.iter().fold(false, |found, &byte| {
+            found | (byte < b' ') | (byte == b'"') | (byte == b'\\')
+        });
+        if !has_escapes {
+            output.extend_from_slice(block);
+            continue;
+        }
+        for &byte in block {
+            match json_escape(byte) {
+                Some(letter) => output.extend([b'\\', letter]),
+                None => output.push(byte),
+            }
         }
     }
 }
@@ -109,6 +140,13 @@ impl SegmentedBody {
         self.pieces.into_iter().map(BodyChunk::bytes)
     }
 
+    /// Appends the whole encoded document.
+    pub(crate) fn append_to(&self, output: &mut Vec<u8>) {
+        for piece in &self.pieces {
+            piece.append_to(output);
+        }
+    }
+
     pub(crate) fn into_body(self) -> Body {
         Body::from_stream(stream::iter(self.into_bytes().map(Ok::<_, Infallible>)))
     }
@@ -116,7 +154,7 @@ impl SegmentedBody {
     /// Wraps a JSON document that is already serialised.
     pub(crate) fn from_json(text: String) -> Self {
         SegmentedBody {
-            media_type: HeaderValue::from_static("application/json"),
+            media_type: JSON,
             pieces: vec![BodyChunk::Raw(text.into())],
         }
     }
@@ -134,58 +172,66 @@ pub(crate) fn json(
     context: &[u8],
     explanation: Option<&Explanation>,
 ) -> SegmentedBody {
-    let mut pieces = Vec::with_capacity(siblings.len() * 2 + 1);
-    let mut text = format!(
-        r#"{opening}"context":"{}","siblings":["#,
-        encode_context(context)
-    );
-    for (index, sibling) in siblings.into_iter().enumerate() {
-        let LiveValue {
-            dot,
-            value,
-            expires_ms,
-        } = sibling;
+    let mut pieces = Vec::with_capacity(1);
+    let mut text = Vec::with_capacity(initial_capacity(opening, &siblings, context));
+    text.extend_from_slice(opening.as_bytes());
+    text.extend_from_slice(br#""context":""#);
+    text.extend_from_slice(encode_context(context).as_bytes());
+    text.extend_from_slice(br#"","siblings":["#);
+    for (index, sibling) in siblings.iter().enumerate() {
+        let value = &sibling.value;
         if index > 0 {
-            text.push(',');
+            text.push(b',');
         }
-        let (name, piece): (_, fn(Bytes) -> BodyChunk) = match value.text() {
-            Some(_) => ("value", BodyChunk::Text),
-            None => ("value_base64", BodyChunk::Base64),
+        let (start, piece): (&[u8], fn(Bytes) -> BodyChunk) = match value.text() {
+            Some(_) => (br#"{"value":""#, BodyChunk::Text),
+            None => (br#"{"value_base64":""#, BodyChunk::Base64),
         };
-        text.push_str(&format!(r#"{{"{name}":""#));
-        pieces.push(BodyChunk::Raw(std::mem::take(&mut text).into()));
+        text.extend_from_slice(start);
         let mut rest = value.data.clone();
-        while !rest.is_empty() {
-            pieces.push(piece(rest.split_to(rest.len().min(ENCODED_PIECE))));
+        if rest.len() <= INLINE_BYTES_MAX {
+            piece(rest).append_to(&mut text);
+        } else {
+            pieces.push(BodyChunk::Raw(std::mem::take(&mut text).into()));
+            while !rest.is_empty() {
+                pieces.push(piece(rest.split_to(rest.len().min(ENCODED_PIECE))));
+            }
         }
-        text.push_str(r#"","content_type":"#);
-        text.push_str(&to_json(&value.content_type));
-        text.push_str(r#","meta":"#);
-        text.push_str(&to_json(&MetadataJson(&value)));
-        text.push_str(r#","dot":"#);
-        text.push_str(&to_json(&dot));
-        if let Some(ms) = expires_ms {
-            text.push_str(r#","expires":"#);
-            text.push_str(&to_json(&format_timestamp(ms)));
+        text.extend_from_slice(br#"","content_type":"#);
+        append_json(&mut text, &value.content_type);
+        text.extend_from_slice(br#","meta":"#);
+        append_json(&mut text, &MetadataJson(value));
+        text.extend_from_slice(br#","dot":"#);
+        append_json(&mut text, &sibling.dot);
+        if let Some(ms) = sibling.expires_ms {
+            text.extend_from_slice(br#","expires":"#);
+            append_json(&mut text, &format_timestamp(ms));
         }
-        text.push('}');
+        text.push(b'}');
     }
-    text.push(']');
+    text.push(b']');
     if let Some(explanation) = explanation {
-        text.push_str(r#","explain":"#);
-        text.push_str(&to_json(explanation));
+        text.extend_from_slice(br#","explain":"#);
+        append_json(&mut text, explanation);
     }
-    text.push('}');
+    text.push(b'}');
     pieces.push(BodyChunk::Raw(text.into()));
     SegmentedBody {
-        media_type: HeaderValue::from_static("application/json"),
+        media_type: JSON,
         pieces,
     }
 }
 
-/// Serialises a value to JSON, which cannot fail for the strings and string maps used here.
-fn to_json<T: Serialize>(value: &T) -> String {
-    serde_json::to_string(value).unwrap_or_else(|_| "null".to_owned())
+/// Estimates the size of a JSON document's first chunk, so that a typical one is allocated once.
+fn initial_capacity(opening: &str, siblings: &[LiveValue], context: &[u8]) -> usize {
+    const MEMBERS_BYTES: usize = 192;
+    let value_bytes = siblings.first().map(|first| first.value.data.len());
+    let inline_bytes = value_bytes.filter(|bytes| *bytes <= INLINE_BYTES_MAX);
+    opening.len() + (context.len() + inline_bytes.unwrap_or(0)) * 4 / 3 + MEMBERS_BYTES
+}
+
+fn append_json(output: &mut Vec<u8>, value: &impl Serialize) {
+    serde_json::to_writer(output, value).expect("documents have only string keys");
 }
 
 /// Metadata as a JSON object, in its original order.
@@ -318,15 +364,14 @@ mod tests {
 
     #[test]
     fn text_values_are_escaped_as_json_strings() {
-        let text = "\"ü\\\n\r\t\u{2028}\u{85}".repeat(ENCODED_PIECE / 4);
-        let document = self::text(json(
-            "{",
-            vec![live_value("a:1", text.clone(), None)],
-            b"c",
-            None,
-        ));
-        let parsed: serde_json::Value = serde_json::from_str(&document).unwrap();
-        assert_eq!(parsed["siblings"][0]["value"], text);
+        let padding = "x".repeat(70);
+        for count in [1, 10, ENCODED_PIECE / 40] {
+            let text = format!("\"ü\\{padding}\n\r\t\u{2028}\u{85}").repeat(count);
+            let siblings = vec![live_value("a:1", text.clone(), None)];
+            let document = self::text(json("{", siblings, b"c", None));
+            let parsed: serde_json::Value = serde_json::from_str(&document).unwrap();
+            assert_eq!(parsed["siblings"][0]["value"], text);
+        }
     }
 
     #[test]
@@ -335,6 +380,8 @@ mod tests {
             1,
             2,
             3,
+            INLINE_BYTES_MAX,
+            INLINE_BYTES_MAX + 1,
             ENCODED_PIECE - 1,
             ENCODED_PIECE,
             ENCODED_PIECE + 1,

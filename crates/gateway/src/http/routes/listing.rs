@@ -202,7 +202,7 @@ async fn respond_with_page(
             if index > 0 {
                 body.push(b',');
             }
-            item.into_bytes().for_each(|bytes| body.extend(bytes));
+            item.append_to(&mut body);
         }
         body.push(b']');
         body
@@ -347,7 +347,7 @@ fn encode_key_lines(keys: &[String]) -> Bytes {
 fn encode_item_lines(items: Vec<SegmentedBody>) -> Bytes {
     let mut lines = Vec::new();
     for item in items {
-        item.into_bytes().for_each(|bytes| lines.extend(bytes));
+        item.append_to(&mut lines);
         lines.push(b'\n');
     }
     lines.into()

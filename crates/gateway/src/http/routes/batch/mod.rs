@@ -42,6 +42,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
 use crate::http::request::strict_json::{StrictJson, members_deserializer};
 use crate::http::request::{headers, json_body};
+use crate::http::response::memory::MemoryGuard;
 use crate::http::response::{fencing, render};
 use deadline::Deadline;
 use execution::{BatchContext, BatchExecution};
@@ -49,6 +50,9 @@ use result::ResultWriter;
 
 /// The maximum number of operations in a batch.
 const OPERATIONS_MAX: usize = 1000;
+
+const RESULTS_START: &[u8] = b"{\"results\":[";
+const RESULTS_END: &[u8] = b"\n]}\n";
 
 /// Executes the batch in a request.
 pub(crate) async fn respond(
@@ -80,8 +84,13 @@ pub(crate) async fn respond(
         _permit: permit,
     };
     let execution = BatchExecution::new(batch, operations);
-    let has_values = execution.has_values();
-    let results = stream::unfold(execution, |mut execution| async {
+    if !execution.has_values() {
+        // The results are small, so execute all writes before sending the status. Some clients
+        // close the connection as soon as they receive it.
+        let document = collect_results(execution).await;
+        return Ok(build_json_response(stream::iter([document])));
+    }
+    let results = stream::unfold(Box::new(execution), |mut execution| async {
         Some((execution.next().await?, execution))
     })
     .flat_map(|(document, memory)| {
@@ -91,16 +100,22 @@ pub(crate) async fn respond(
                 .map(move |bytes| memory.attach_to(bytes)),
         )
     });
-    let chunks = stream::iter([Bytes::from_static(b"{\"results\":[")])
+    let chunks = stream::iter([Bytes::from_static(RESULTS_START)])
         .chain(results)
-        .chain(stream::iter([Bytes::from_static(b"\n]}\n")]));
-    Ok(if has_values {
-        build_json_response(chunks)
-    } else {
-        // The results are small, so execute all writes before sending the status. Some clients
-        // close the connection as soon as they receive it.
-        build_json_response(stream::iter(chunks.collect::<Vec<Bytes>>().await))
-    })
+        .chain(stream::iter([Bytes::from_static(RESULTS_END)]));
+    Ok(build_json_response(chunks))
+}
+
+/// Executes a whole batch, and returns its response body as one chunk.
+async fn collect_results(mut execution: BatchExecution) -> Bytes {
+    let mut document = RESULTS_START.to_vec();
+    let mut reservations = Vec::new();
+    while let Some((result, reservation)) = execution.next().await {
+        result.append_to(&mut document);
+        reservations.push(reservation);
+    }
+    document.extend_from_slice(RESULTS_END);
+    MemoryGuard::attach_all(reservations, document.into())
 }
 
 /// Executes writes that succeed or fail together.
@@ -138,7 +153,7 @@ async fn execute_atomic(
         }
     };
     let memory = gateway.response_memory();
-    let mut body = vec![Bytes::from_static(b"{\"results\":[")];
+    let mut body = vec![Bytes::from_static(RESULTS_START)];
     for (index, (operation, response)) in operations.into_iter().zip(responses).enumerate() {
         let writer = ResultWriter {
             index,
@@ -155,7 +170,7 @@ async fn execute_atomic(
                 .map(|bytes| reservation.attach_to(bytes)),
         );
     }
-    body.push(Bytes::from_static(b"\n]}\n"));
+    body.push(Bytes::from_static(RESULTS_END));
     let mut response = build_json_response(stream::iter(body));
     fencing::attach(&mut response, metadata.token);
     Ok(response)

@@ -13,6 +13,9 @@ use crate::http::response::siblings::{self, SegmentedBody};
 use crate::http::response::{crdt, explain, render};
 use crate::http::tags::NO_VALUE;
 
+/// The initial capacity of a result's text. It covers the result of a put.
+const RESULT_BYTES_EXPECTED: usize = 128;
+
 /// Serialises one result, given its index in the batch and its response metadata.
 pub(crate) struct ResultWriter {
     pub(crate) index: usize,
@@ -55,7 +58,7 @@ impl ResultWriter {
         let (_, document) = match memory.reserve(result.size_bytes()) {
             Ok(memory) => return (result.document, memory),
             Err(problem) if operation == Operation::Get => self.render_problem(&problem),
-            Err(_) => self.render_members(status_without_body(result.status), &json!({})),
+            Err(_) => self.render_status(status_without_body(result.status)),
         };
         (document, MemoryGuard::default())
     }
@@ -70,11 +73,14 @@ impl ResultWriter {
         let status = render::http_status(operation, &response);
         Ok(match response {
             KeyResponse::Written { context } if !context.is_empty() => {
-                let context = headers::encode_context(&context);
-                self.render_members(status, &json!({ "context": context }))
+                let mut text = self.render_prefix(status);
+                text.push_str(r#","context":""#);
+                text.push_str(&headers::encode_context(&context));
+                text.push_str(r#""}"#);
+                (status, SegmentedBody::from_json(text))
             }
             KeyResponse::Written { .. } | KeyResponse::Absent | KeyResponse::Replies(_) => {
-                self.render_members(status, &json!({}))
+                self.render_status(status)
             }
             KeyResponse::Found(KeyContent::Values { siblings, context }) => {
                 let opening = self.render_prefix(status) + ",";
@@ -95,6 +101,12 @@ impl ResultWriter {
         self.render_members(problem.status(), &members)
     }
 
+    /// Renders a result without further members.
+    fn render_status(&self, status: StatusCode) -> (StatusCode, SegmentedBody) {
+        let text = self.render_prefix(status) + "}";
+        (status, SegmentedBody::from_json(text))
+    }
+
     /// Renders a result from its status and a JSON object with further members.
     fn render_members(&self, status: StatusCode, members: &Json) -> (StatusCode, SegmentedBody) {
         let opening = self.render_prefix(status);
@@ -107,8 +119,12 @@ impl ResultWriter {
     /// Renders the start of a result: its status, and the metadata that a standalone response
     /// carries in headers.
     fn render_prefix(&self, status: StatusCode) -> String {
-        let separator = if self.index == 0 { "" } else { "," };
-        let mut text = format!("{separator}\n{{\"status\":{}", status.as_u16());
+        let mut text = String::with_capacity(RESULT_BYTES_EXPECTED);
+        if self.index > 0 {
+            text.push(',');
+        }
+        text.push_str("\n{\"status\":");
+        text.push_str(status.as_str());
         if self.metadata.is_degraded {
             text.push_str(r#","degraded":"one""#);
         }
