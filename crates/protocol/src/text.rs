@@ -47,7 +47,10 @@ impl Encoding {
     fn decode_prefix(self, bytes: &[u8]) -> (Cow<'_, str>, usize) {
         match self {
             Encoding::Utf8 => {
-                let text = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+                // `from_utf8` is many times faster than `utf8_chunks`.
+                let text = str::from_utf8(bytes)
+                    .or_else(|error| str::from_utf8(&bytes[..error.valid_up_to()]))
+                    .unwrap_or_default();
                 (text.into(), text.len())
             }
             Encoding::Utf16(to_unit) => {

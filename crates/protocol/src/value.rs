@@ -40,10 +40,12 @@ impl Value {
     #[must_use]
     pub fn text(&self) -> Option<&str> {
         let text = std::str::from_utf8(&self.data).ok()?;
-        let is_printable = text
-            .bytes()
-            .all(|byte| !byte.is_ascii_control() || b"\n\r\t".contains(&byte));
-        is_printable.then_some(text)
+        // Without an early exit, the compiler tests many bytes at once.
+        let has_controls = text.bytes().fold(false, |found, byte| {
+            let is_space = (byte == b'\n') | (byte == b'\r') | (byte == b'\t');
+            found | (byte.is_ascii_control() & !is_space)
+        });
+        (!has_controls).then_some(text)
     }
 }
 
