@@ -164,7 +164,8 @@ pub(crate) fn to_new_values(values: &[StoredValue]) -> Vec<NewValue> {
 ///
 /// A rejected request leaves the key unchanged. The write is conditional on no other client having
 /// written the key since it was read, because two concurrent writers of the same value would
-/// otherwise leave duplicate siblings.
+/// otherwise leave duplicate siblings. Unless the key `may_exist`, it is not read, and the
+/// condition is that it is absent.
 ///
 /// # Errors
 /// If a client request fails.
@@ -173,11 +174,16 @@ pub async fn replace_values(
     bucket: &str,
     key: &str,
     values: &[StoredValue],
+    may_exist: bool,
     options: Options,
     timeout: Option<Duration>,
 ) -> Result<bool, Error> {
     let bucket = client.bucket(bucket);
-    let fetched = bucket.get(key).timeout(timeout).await?;
+    let fetched = if may_exist {
+        bucket.get(key).timeout(timeout).await?
+    } else {
+        None
+    };
     let (siblings, context) = fetched.map(|found| (found.siblings, found.context)).unzip();
     let siblings = siblings.into_iter().flatten().map(StoredValue::from);
     if has_same_values(values, siblings) {

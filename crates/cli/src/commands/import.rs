@@ -190,7 +190,7 @@ async fn store_file(
     };
     let mut retries = RetryState::default();
     loop {
-        match put_if_changed(&client, &bucket, &item.key, &value, options, timeout).await {
+        match put_if_changed(&client, &bucket, &item.key, &value, true, options, timeout).await {
             Ok(true) => return FileOutcome::Stored(size),
             Ok(false) => return FileOutcome::Unchanged(size),
             Err(error) => {
@@ -206,16 +206,22 @@ async fn store_file(
 }
 
 /// Makes one attempt to store a value, with the TTL of its bucket. Returns `false` if the key
-/// already had this value. Siblings are replaced, even if they all equal it.
+/// already had this value. Siblings are replaced, even if they all equal it. Unless the key
+/// `may_exist`, it is not read, and the put requires that it is absent.
 pub(crate) async fn put_if_changed(
     client: &Client,
     bucket: &str,
     key: &str,
     value: &Value,
+    may_exist: bool,
     options: Options,
     TimeoutArgs { timeout }: TimeoutArgs,
 ) -> Result<bool, Error> {
-    let fetched = client.bucket(bucket).get(key).timeout(timeout).await?;
+    let fetched = if may_exist {
+        client.bucket(bucket).get(key).timeout(timeout).await?
+    } else {
+        None
+    };
     let is_unchanged = fetched
         .as_ref()
         .is_some_and(|fetched| match &fetched.siblings[..] {

@@ -284,7 +284,14 @@ async fn store_all(
             };
             is_creating = matches!(entry.content, RecordPayload::Properties(_));
             bytes += line.size;
-            storing.push_back(store_line(client.clone(), line, entry, options, timeout));
+            storing.push_back(store_line(
+                client.clone(),
+                line,
+                entry,
+                lines.overwrite,
+                options,
+                timeout,
+            ));
         }
         if storing.is_empty() && store_error.is_some() {
             return store_error.map_or(Ok(()), Err);
@@ -351,23 +358,28 @@ pub(crate) fn now_ms() -> u64 {
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Stores one line, with retries. Expired values are skipped. The key is read before each attempt.
+/// Stores one line, with retries. Expired values are skipped. The key is read before each attempt,
+/// except for the first attempt to store plain values without `overwrite`, whose bucket was empty.
 async fn store_line(
     client: Client,
     line: Line,
     mut entry: Entry,
+    overwrite: bool,
     options: Options,
     timeout: TimeoutArgs,
 ) -> LineImportResult {
     let mut retries = RetryState::default();
     let is_crdt = matches!(entry.content, RecordPayload::Crdt(_));
+    let mut may_exist = overwrite || !matches!(entry.content, RecordPayload::Values(_));
     let outcome = loop {
         let now = now_ms();
         let has_expired = |expires_ms: Option<u64>| expires_ms.is_some_and(|end| end <= now);
         let stored = match &mut entry.content {
             RecordPayload::Values(values) if line.is_record => {
                 let value = &values[0].value;
-                put_if_changed(&client, &entry.bucket, &entry.key, value, options, timeout).await
+                let bucket = &*entry.bucket;
+                let key = &*entry.key;
+                put_if_changed(&client, bucket, key, value, may_exist, options, timeout).await
             }
             RecordPayload::Values(values) => {
                 values.retain(|stored| !has_expired(stored.expires_ms));
@@ -376,7 +388,8 @@ async fn store_line(
                 }
                 let bucket = &*entry.bucket;
                 let key = &*entry.key;
-                replace_values(&client, bucket, key, values, options, timeout.timeout).await
+                let timeout = timeout.timeout;
+                replace_values(&client, bucket, key, values, may_exist, options, timeout).await
             }
             RecordPayload::Properties(properties) => {
                 let properties: Vec<(String, String)> = properties.clone().into_iter().collect();
@@ -421,9 +434,12 @@ async fn store_line(
                 }
             }
         };
+        let has_read = std::mem::replace(&mut may_exist, true);
         match stored {
             Ok(true) => break LineOutcome::Stored,
             Ok(false) => break LineOutcome::Unchanged,
+            // An earlier line or another client may have written the key.
+            Err(error) if !has_read && rejection(&error).is_some() => {}
             // The key already holds a value of a different type.
             Err(error @ Error::Decode { .. }) if is_crdt => {
                 break LineOutcome::Bad(error.to_string());
