@@ -67,9 +67,8 @@ impl Dispatcher {
         let started = Instant::now();
         let backend = &*self.backend;
         let client = connection.map(|connection| connection.client);
-        let (mut parts, body) = request.into_parts();
+        let (parts, body) = request.into_parts();
         let (id, trace) = request_id::id_and_trace(&parts.headers);
-        parts.extensions.insert(trace);
         let span = tracing::debug_span!(
             "http",
             request_id = id.to_str().unwrap_or_default(),
@@ -98,7 +97,7 @@ impl Dispatcher {
         };
         let handled = match sender {
             Ok(sender) => {
-                let gateway = self.gateway.for_client(sender, connection);
+                let gateway = self.gateway.for_request(sender, connection, trace);
                 let handling = pin!(handle_request(&gateway, &*self.nodes, &parts, body));
                 handling.instrument(span).await.and_then(|response| {
                     let memory = gateway.response_memory();
@@ -192,20 +191,20 @@ async fn handle_request(
         Route::GetTtl(path) => Box::pin(ttl::get(gateway, parts, path)).await,
         Route::WatchPrefix(bucket) => Box::pin(watch::watch_prefix(gateway, parts, bucket)).await,
         Route::Batch => Box::pin(batch::respond(gateway, parts, body)).await,
-        Route::ListBuckets => Box::pin(buckets::list(backend, parts)).await,
-        Route::GetBucket(name) => Box::pin(buckets::get(backend, parts, name)).await,
+        Route::ListBuckets => Box::pin(buckets::list(gateway)).await,
+        Route::GetBucket(name) => Box::pin(buckets::get(gateway, name)).await,
         Route::PutBucket(name) => Box::pin(buckets::put(gateway, parts, name, body)).await,
-        Route::DropBucket(name) => Box::pin(buckets::delete(backend, parts, name)).await,
+        Route::DropBucket(name) => Box::pin(buckets::delete(gateway, parts, name)).await,
         Route::Credential => credential::get(backend),
         Route::Metrics => Box::pin(cluster::metrics(backend, nodes, parts)).await,
-        Route::Overview => Box::pin(cluster::get_overview(backend, parts)).await,
+        Route::Overview => Box::pin(cluster::get_overview(gateway)).await,
         Route::Layout => {
-            let layout = Box::pin(cluster::fetch_layout_json(backend, parts)).await?;
+            let layout = Box::pin(cluster::fetch_layout_json(gateway)).await?;
             Ok(render::ok(JSON, layout))
         }
-        Route::Plan => Box::pin(cluster::get_layout_plan(backend, parts)).await,
-        Route::Progress => Box::pin(cluster::get_layout_progress(backend, parts)).await,
-        Route::Repair => Box::pin(repair::handle_repair(backend, parts)).await,
+        Route::Plan => Box::pin(cluster::get_layout_plan(gateway)).await,
+        Route::Progress => Box::pin(cluster::get_layout_progress(gateway)).await,
+        Route::Repair => Box::pin(repair::handle_repair(gateway, parts)).await,
         Route::GetExperiment => {
             let experiment = Box::pin(backend.experiment(None)).await?;
             Ok(render::ok_json(&experiment))

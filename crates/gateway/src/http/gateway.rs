@@ -9,13 +9,13 @@ use axum::http::request::Parts;
 use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use quorate_notify::{Target, Watch, WatchRegistry};
-use quorate_protocol::{Explanation, Header, KeyContent, KeyResponse, Request, Response};
+use quorate_protocol::{Explanation, Header, KeyContent, KeyResponse, Request, Response, Trace};
 
 use super::connection::Connection;
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
 use super::request::params::Params;
-use super::request::{body, session, trace};
+use super::request::{body, session};
 use super::response::memory::ResponseMemory;
 use super::response::{degraded, explain, fencing};
 use crate::shared::access::{RequestCredential, RestrictedBackend};
@@ -37,6 +37,8 @@ pub(crate) struct Gateway {
     /// `None` for requests that did not come over a socket, as in tests.
     connection: Option<Arc<Connection>>,
     pools: Arc<Pools>,
+    /// The request's trace, which either the client or the gateway started.
+    pub(crate) trace: Option<Trace>,
 }
 
 /// The resources that all connections share.
@@ -94,15 +96,17 @@ impl Gateway {
             credential: None,
             connection: None,
             pools: Arc::new(pools),
+            trace: None,
             limits,
         }
     }
 
-    /// Returns the gateway for a request that has this credential and came over this connection.
-    pub(crate) fn for_client(
+    /// Returns the gateway for a request with this credential, connection and trace.
+    pub(crate) fn for_request(
         &self,
         sender: Option<RequestCredential>,
         connection: Option<&Arc<Connection>>,
+        trace: Trace,
     ) -> Gateway {
         let client = connection.map(|connection| connection.client);
         Gateway {
@@ -112,6 +116,7 @@ impl Gateway {
             limits: self.limits.clone(),
             quotas: Arc::clone(&self.quotas),
             pools: Arc::clone(&self.pools),
+            trace: Some(trace),
         }
     }
 
@@ -232,7 +237,7 @@ impl Gateway {
     ) -> Result<(Response, ResponseMetadata), Problem> {
         let header = Header {
             timeout_ms: params.timeout_ms,
-            trace: trace::current(parts),
+            trace: self.trace,
             session: session::parse_tokens(&parts.headers)?,
             ..Header::default()
         };

@@ -1,15 +1,9 @@
 //! The `traceparent` header of W3C Trace Context (level 1).
 
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName};
 use quorate_protocol::Trace;
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-
-/// Returns the request's trace, which either the client or the gateway started.
-pub(crate) fn current(parts: &Parts) -> Option<Trace> {
-    parts.extensions.get::<Trace>().copied()
-}
 
 /// Parses the client's `traceparent` header. An invalid one is ignored, as the W3C recommends,
 /// because a broken tracer must not break requests.

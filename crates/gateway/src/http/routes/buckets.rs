@@ -14,9 +14,8 @@ use serde_json::{Value as Json, json};
 use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::decode_segment;
-use crate::http::request::{body, conditions, headers, json_body, params, trace};
+use crate::http::request::{body, conditions, headers, json_body, params};
 use crate::http::response::render::{JSON, empty, ok};
-use crate::shared::access::RestrictedBackend;
 use crate::shared::limits::Limits;
 
 const PREFIX: &str = "/v1/buckets";
@@ -46,27 +45,15 @@ impl<'a> BucketPath<'a> {
 }
 
 /// Lists the buckets.
-pub(crate) async fn list(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<HttpResponse, Problem> {
-    send_request(backend, parts, Request::Buckets).await
+pub(crate) async fn list(gateway: &Gateway) -> Result<HttpResponse, Problem> {
+    send_request(gateway, Request::Buckets).await
 }
 
 /// Returns the properties of the bucket in the path.
-pub(crate) async fn get(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-    name: &str,
-) -> Result<HttpResponse, Problem> {
+pub(crate) async fn get(gateway: &Gateway, name: &str) -> Result<HttpResponse, Problem> {
     let bucket = decode_bucket_name(name)?;
     let action = BucketAction::Show;
-    send_request(
-        backend,
-        parts,
-        Request::Bucket(BucketRequest { bucket, action }),
-    )
-    .await
+    send_request(gateway, Request::Bucket(BucketRequest { bucket, action })).await
 }
 
 /// Creates the bucket in the path, or changes its properties.
@@ -93,12 +80,12 @@ pub(crate) async fn put(
         ..parse_property_changes(&document)?
     });
     let request = Request::Bucket(BucketRequest { bucket, action });
-    send_request(&gateway.backend, parts, request).await
+    send_request(gateway, request).await
 }
 
 /// Drops the bucket in the path.
 pub(crate) async fn delete(
-    backend: &RestrictedBackend,
+    gateway: &Gateway,
     parts: &Parts,
     name: &str,
 ) -> Result<HttpResponse, Problem> {
@@ -113,12 +100,7 @@ pub(crate) async fn delete(
         )
         .with_member("parameter", "confirm"));
     }
-    send_request(
-        backend,
-        parts,
-        Request::Bucket(BucketRequest { bucket, action }),
-    )
-    .await?;
+    send_request(gateway, Request::Bucket(BucketRequest { bucket, action })).await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
@@ -137,17 +119,13 @@ fn decode_bucket_name(name: &str) -> Result<String, Problem> {
     decode_segment("bucket name", name, BUCKET_BYTES_MAX)
 }
 
-async fn send_request(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-    request: Request,
-) -> Result<HttpResponse, Problem> {
+async fn send_request(gateway: &Gateway, request: Request) -> Result<HttpResponse, Problem> {
     let header = Header {
-        trace: trace::current(parts),
+        trace: gateway.trace,
         ..Header::default()
     };
     let is_read = !request.is_write();
-    match backend.call(header, request).await {
+    match gateway.backend.call(header, request).await {
         // A node describes every name, and uses the defaults for a missing bucket.
         Response::Bucket(bucket) if is_read && !bucket.exists() => {
             Err(Rejection::NotFound(MissingResource::UnknownBucket(bucket.name)).into())

@@ -16,9 +16,10 @@ use quorate_report::{
 };
 use quorate_ring::Layout;
 
+use crate::http::gateway::Gateway;
 use crate::http::node_set::{MetricsFormat, NodeSet};
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::request::{accept, trace};
+use crate::http::request::accept;
 use crate::http::response::render::{ok, ok_json};
 use crate::shared::access::RestrictedBackend;
 use crate::shared::backend::parse_layout;
@@ -48,15 +49,12 @@ pub(crate) async fn metrics(
 }
 
 /// Serves `/v1/cluster`: the nodes, their status, and current problems.
-pub(crate) async fn get_overview(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<HttpResponse, Problem> {
-    let json = fetch_layout_json(backend, parts).await?;
-    let status = fetch_status(backend, parts).await?;
+pub(crate) async fn get_overview(gateway: &Gateway) -> Result<HttpResponse, Problem> {
+    let json = fetch_layout_json(gateway).await?;
+    let status = fetch_status(gateway).await?;
     let mut overview = Overview::new(&status, &decode_layout(&json)?, 0);
     if overview.availability.is_none() {
-        match fetch_layout_status(backend, parts).await {
+        match fetch_layout_status(gateway).await {
             Ok(known) => overview.check_availability(&status, &known),
             Err(_) => overview.warnings.push(Warning::new(
                 WarningCode::AvailabilityUnknown,
@@ -67,51 +65,39 @@ pub(crate) async fn get_overview(
     Ok(ok_json(&overview))
 }
 
-async fn fetch_layout_status(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<Box<NodeLayoutStatus>, Problem> {
-    match backend.call(request_header(parts), Request::Layouts).await {
+async fn fetch_layout_status(gateway: &Gateway) -> Result<Box<NodeLayoutStatus>, Problem> {
+    match send_request(gateway, Request::Layouts).await {
         Response::Layouts(known) => Ok(known),
         other => Err(unexpected_response(other)),
     }
 }
 
-async fn fetch_status(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<ClusterStatus, Problem> {
-    match backend.call(request_header(parts), Request::Status).await {
+async fn fetch_status(gateway: &Gateway) -> Result<ClusterStatus, Problem> {
+    match send_request(gateway, Request::Status).await {
         Response::Status(status) => Ok(status),
         other => Err(unexpected_response(other)),
     }
 }
 
 /// Serves the progress of the current layout change.
-pub(crate) async fn get_layout_progress(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<HttpResponse, Problem> {
-    let known = fetch_layout_status(backend, parts).await?;
-    let status = fetch_status(backend, parts).await?;
+pub(crate) async fn get_layout_progress(gateway: &Gateway) -> Result<HttpResponse, Problem> {
+    let known = fetch_layout_status(gateway).await?;
+    let status = fetch_status(gateway).await?;
     Ok(ok_json(&LayoutProgress::new(&known, &status)))
 }
 
 /// Returns the staged layout changes and their effect.
-pub(crate) async fn get_layout_plan(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<HttpResponse, Problem> {
-    let staged = staged_changes(backend, parts).await?;
+pub(crate) async fn get_layout_plan(gateway: &Gateway) -> Result<HttpResponse, Problem> {
+    let staged = staged_changes(gateway).await?;
     let plan = if staged.is_empty() {
         // The console polls this route, so avoid computing a layout when nothing is staged.
         LayoutPlan {
-            version: fetch_layout(backend, parts).await?.version() + 1,
+            version: fetch_layout(gateway).await?.version() + 1,
             ..LayoutPlan::default()
         }
     } else {
-        let known = fetch_layout_status(backend, parts).await?;
-        let status = fetch_status(backend, parts).await?;
+        let known = fetch_layout_status(gateway).await?;
+        let status = fetch_status(gateway).await?;
         // Use a blocking task: computing a layout takes milliseconds, and this thread serves the
         // whole node.
         tokio::task::spawn_blocking(move || compute_plan(&known, &staged, &status))
@@ -135,13 +121,10 @@ fn compute_plan(
     Ok(LayoutPlan::new(known, &next, staged, status))
 }
 
-async fn staged_changes(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<BTreeMap<String, StagedChange>, Problem> {
+async fn staged_changes(gateway: &Gateway) -> Result<BTreeMap<String, StagedChange>, Problem> {
     let header = Header {
         is_admin: true,
-        ..request_header(parts)
+        ..request_header(gateway)
     };
     let mut staged = BTreeMap::new();
     let mut after = None;
@@ -154,13 +137,14 @@ async fn staged_changes(
             options: Options::default(),
             ..ListRequest::default()
         });
-        let listing = match backend.call(header.clone(), list).await {
+        let listing = match gateway.backend.call(header.clone(), list).await {
             Response::Listed(listing) => listing,
             other => return Err(unexpected_response(other)),
         };
         for key in listing.keys {
             let get = Request::Get(Get::new(CLUSTER_BUCKET, key.clone(), Options::default()));
-            let siblings = match backend.call(header.clone(), get).await.into_key_response() {
+            let response = gateway.backend.call(header.clone(), get).await;
+            let siblings = match response.into_key_response() {
                 Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => siblings,
                 Ok(KeyResponse::Absent) => continue,
                 Ok(other) => return Err(unexpected_response(other.into())),
@@ -195,27 +179,25 @@ fn decode_layout(json: &[u8]) -> Result<Layout, Problem> {
 }
 
 /// Fetches and decodes the node's current layout.
-pub(crate) async fn fetch_layout(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<Layout, Problem> {
-    decode_layout(&fetch_layout_json(backend, parts).await?)
+pub(crate) async fn fetch_layout(gateway: &Gateway) -> Result<Layout, Problem> {
+    decode_layout(&fetch_layout_json(gateway).await?)
 }
 
 /// Fetches the node's current layout as JSON.
-pub(crate) async fn fetch_layout_json(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Result<bytes::Bytes, Problem> {
-    match backend.call(request_header(parts), Request::Describe).await {
+pub(crate) async fn fetch_layout_json(gateway: &Gateway) -> Result<bytes::Bytes, Problem> {
+    match send_request(gateway, Request::Describe).await {
         Response::Described(description) => Ok(description.layout),
         other => Err(unexpected_response(other)),
     }
 }
 
-fn request_header(parts: &Parts) -> Header {
+async fn send_request(gateway: &Gateway, request: Request) -> Response {
+    gateway.backend.call(request_header(gateway), request).await
+}
+
+fn request_header(gateway: &Gateway) -> Header {
     Header {
-        trace: trace::current(parts),
+        trace: gateway.trace,
         ..Header::default()
     }
 }

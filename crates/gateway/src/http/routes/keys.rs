@@ -17,7 +17,7 @@ use crate::http::gateway::{Gateway, discard_body};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, KeyRoute, Target};
 use crate::http::request::params::{self, Operation, ParamError, Params};
-use crate::http::request::{conditions, headers, inputs, json_body, selection, trace};
+use crate::http::request::{conditions, headers, inputs, json_body, selection};
 use crate::http::response::{crdt, render};
 
 /// Handles a request for a single key.
@@ -103,7 +103,7 @@ pub(crate) async fn handle_key_request(
             inputs::check_context(&write)?;
             inputs::check_read_quorums(&options, || inputs::begins_with_read(&write))?;
             if operation == Operation::Get {
-                check_touch(gateway, parts, &params, path).await?;
+                check_touch(gateway, &params, path).await?;
             }
             let keys = vec![write];
             Request::Write(Write { keys, options })
@@ -135,15 +135,10 @@ pub(crate) async fn handle_key_request(
 }
 
 /// Rejects a `touch` whose route does not match the bucket kind, before the TTL is changed.
-async fn check_touch(
-    gateway: &Gateway,
-    parts: &Parts,
-    params: &Params,
-    path: KeyPath<'_>,
-) -> Result<(), Problem> {
+async fn check_touch(gateway: &Gateway, params: &Params, path: KeyPath<'_>) -> Result<(), Problem> {
     let header = Header {
         timeout_ms: params.timeout_ms,
-        trace: trace::current(parts),
+        trace: gateway.trace,
         ..Header::default()
     };
     // The node serves this request from its local bucket table.

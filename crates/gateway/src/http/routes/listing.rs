@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::{
     BUCKET_BYTES_MAX, Backoff, Header, KEY_BYTES_MAX, KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX,
-    ListRequest, Listing, Request, Response,
+    ListRequest, Listing, Request, Response, Trace,
 };
 use serde::Serialize;
 
@@ -34,7 +34,7 @@ use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::decode_segment;
 use crate::http::request::params::{self, Operation, ParamError, Params};
-use crate::http::request::{accept, cursor, trace};
+use crate::http::request::{accept, cursor};
 use crate::http::response::crdt;
 use crate::http::response::memory::{MemoryGuard, ResponseMemory};
 use crate::http::response::render::{JSON, NDJSON};
@@ -70,7 +70,7 @@ pub(crate) async fn list_keys(
     let bucket = decode_segment("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::List, parts.uri.query())?;
     let is_stream = accept::wants_ndjson(&parts.headers);
-    let request = ListingRequest::new(bucket, params, is_stream, parts)?;
+    let request = ListingRequest::new(bucket, params, is_stream, gateway.trace)?;
     if is_stream {
         let memory = gateway.response_memory();
         let reservation = memory.reserve(PAGE_BYTES_MAX)?;
@@ -86,7 +86,7 @@ impl ListingRequest {
         bucket: String,
         params: Params,
         is_stream: bool,
-        parts: &Parts,
+        trace: Option<Trace>,
     ) -> Result<Self, Problem> {
         let no_effect = |name, reason| Err(ParamError::NoEffect { name, why: reason }.into());
         if params.max_bytes > 0 && !params.values {
@@ -114,7 +114,7 @@ impl ListingRequest {
         Ok(ListingRequest {
             header: Header {
                 timeout_ms: params.timeout_ms,
-                trace: trace::current(parts),
+                trace,
                 ..Header::default()
             },
             list: ListRequest {

@@ -118,7 +118,8 @@ impl<'a> PrefixPages<'a> {
         for prefix in prefixes {
             let mut params = params.clone();
             params.prefix = prefix;
-            listings.push_back(ListingRequest::new(bucket.to_owned(), params, true, parts)?);
+            let listing = ListingRequest::new(bucket.to_owned(), params, true, gateway.trace)?;
+            listings.push_back(listing);
         }
         Ok(PrefixPages {
             gateway,

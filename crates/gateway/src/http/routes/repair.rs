@@ -16,8 +16,8 @@ use quorate_protocol::{Header, RepairRequest, RepairSummary, Request, Response, 
 use serde::Serialize;
 
 use super::cluster;
+use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::request::trace;
 use crate::http::response::render::{NDJSON, ok, ok_json};
 use crate::shared::access::RestrictedBackend;
 
@@ -33,12 +33,13 @@ pub(crate) struct RepairedPartition {
 
 /// Repairs one partition or all of them.
 pub(crate) async fn handle_repair(
-    backend: &RestrictedBackend,
+    gateway: &Gateway,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
+    let backend = &gateway.backend;
     let header = Header {
         timeout_ms: TIMEOUT_MAX.as_millis() as u32,
-        trace: trace::current(parts),
+        trace: gateway.trace,
         ..Header::default()
     };
     if let Some(partition) = parse_partition(parts.uri.query())? {
@@ -46,7 +47,7 @@ pub(crate) async fn handle_repair(
         let line = RepairedPartition { partition, result };
         return Ok(ok_json(&line));
     }
-    let layout = cluster::fetch_layout(backend, parts).await?;
+    let layout = cluster::fetch_layout(gateway).await?;
     // The first partition is repaired before the response begins, so that a rejection gets an HTTP
     // status.
     let first = repair(backend, header.clone(), 0).await?;
