@@ -13,6 +13,7 @@ use quorate_ring::Partition;
 
 use crate::api::Event;
 use crate::cluster::latency::RpcKind;
+use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::jobs::Job;
 use crate::context::{LocalMessage, NodeContext, Waiter};
@@ -73,9 +74,10 @@ impl Coordinator {
                 )));
             }
         };
-        let mut parts = Vec::with_capacity(partitions.len());
+        let mut parts = Vec::new();
         let mut is_strict = change.is_some() || policy.is_linearizable();
-        for partition in partitions.map(Partition) {
+        for partitions in group_by_replicas(&policy.placement, partitions.map(Partition)) {
+            let partition = partitions[0];
             let replicas = policy.placement.readers(partition);
             let requirements = QuorumRequirements {
                 placement: &policy.placement,
@@ -97,7 +99,7 @@ impl Coordinator {
             }
             let mut candidates = vec![cx.config.me];
             candidates.extend(cx.rank_replicas(replicas, RpcKind::Read));
-            parts.push((partition, needed, candidates));
+            parts.push((partitions, needed, candidates));
         }
         let is_large = list.limit > LIST_KEYS_DEFAULT && list.partition.is_none();
         let page_bytes_max = if is_large && cx.scheduler.is_busy(now) {
@@ -118,7 +120,7 @@ impl Coordinator {
             list,
             is_strict,
         };
-        let mut state = ListState::new(query, parts.into_iter());
+        let mut state = ListState::new(query, parts);
         state.change = change;
         let deadline = request_cx.deadline;
         let id = self.start(cx, request_cx, RequestKind::List(Box::new(state)));
@@ -462,6 +464,25 @@ impl Coordinator {
             cx.layouts.is_at_level_2(),
         )
     }
+}
+
+/// Groups the partitions that have the same replicas, and therefore the same read quorum. The
+/// groups are in the order of their first partitions.
+fn group_by_replicas(
+    placement: &Placement,
+    partitions: impl Iterator<Item = Partition>,
+) -> Vec<Vec<Partition>> {
+    let mut groups: BTreeMap<_, Vec<Partition>> = BTreeMap::new();
+    for partition in partitions {
+        let replicas = (
+            placement.readers(partition),
+            placement.readers_with_dead(partition),
+        );
+        groups.entry(replicas).or_default().push(partition);
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_unstable_by_key(|group| group[0]);
+    groups
 }
 
 /// The keys that a listing may contain.

@@ -3,7 +3,7 @@
 //! A listing needs a read quorum for every partition. The coordinator sends each node one *scan*
 //! that covers all partitions assigned to it, and gets back keys with value digests. If the client
 //! requested values, one replica per partition also returns its records. Usually the replicas
-//! agree, and the page is complete.
+//! agree, and the page is complete. Partitions with the same replicas share one quorum.
 //!
 //! On a digest mismatch, the coordinator rescans the partition for full records, merges the pages
 //! and repairs stale replicas. Each replica reads a partition's page atomically and stores a batch
@@ -42,10 +42,11 @@ use crate::small_map::SmallMap;
 /// precedes it, there is no cursor to return, and the rescans continue until the deadline.
 const RESCANS_MAX: u32 = 4;
 
-/// One partition of a listing.
-#[derive(Debug)]
+/// A part of a listing: partitions that have the same replicas, and are scanned together.
+#[derive(Clone, Debug)]
 struct PartitionScan {
-    partition: Partition,
+    /// Never empty. A disputed partition is alone in its part.
+    partitions: Vec<Partition>,
     needed: QuorumSpec,
     /// The replicas that count towards the quorum, best first.
     replicas: Vec<NodeId>,
@@ -149,7 +150,7 @@ pub(crate) struct NodeScan {
     pub(crate) node: NodeId,
     /// Whether the node returns full records in addition to keys and digests.
     pub(crate) records: bool,
-    /// The partitions to scan, as indexes into the listing's partitions.
+    /// The partitions to scan, as indexes into the listing's parts.
     pub(crate) parts: Vec<usize>,
     /// In a rescan after a digest mismatch, the partition's keys that earlier scans found.
     pub(crate) listed: Vec<Bytes>,
@@ -191,10 +192,11 @@ pub(crate) struct ListState {
     /// being checked. `None` for a client's listing.
     pub(crate) change: Option<(BucketRequest, u32)>,
     parts: Vec<PartitionScan>,
+    /// Each partition's index in `parts`.
+    part_indexes: SmallMap<Partition, usize>,
     responses: Vec<ScanResponse>,
-    /// The responses to rescans after a digest mismatch, each with its partition's index in
-    /// `parts`.
-    pages: Vec<(usize, ReplicaPage)>,
+    /// The responses to rescans after a digest mismatch.
+    pages: Vec<(Partition, ReplicaPage)>,
     /// The in-flight scans, by message id.
     scans: BTreeMap<RequestId, NodeScan>,
     /// Whether a node rejected a scan because it was overloaded.
@@ -208,28 +210,37 @@ pub(crate) struct ListState {
 }
 
 impl ListState {
-    /// Creates a listing over these partitions, each with its quorum and its replicas, best first.
+    /// Creates a listing over these sets of partitions, each with its quorum and its replicas, best
+    /// first.
     pub(crate) fn new(
         query: ListQuery,
-        parts: impl Iterator<Item = (Partition, QuorumSpec, Vec<NodeId>)>,
+        parts: Vec<(Vec<Partition>, QuorumSpec, Vec<NodeId>)>,
     ) -> Self {
-        let parts = parts.map(|(partition, needed, mut candidates)| {
-            candidates.retain(|node| needed.counts_towards_quorum(*node));
-            PartitionScan {
-                partition,
-                needed,
-                replicas: candidates.clone(),
-                candidates,
-                progress: SmallMap::new(),
-                sends_records: None,
-                disputed: None,
-                rescans: 0,
-            }
-        });
+        let part_indexes = parts
+            .iter()
+            .enumerate()
+            .flat_map(|(index, (partitions, ..))| partitions.iter().map(move |p| (*p, index)))
+            .collect();
+        let parts = parts
+            .into_iter()
+            .map(|(partitions, needed, mut candidates)| {
+                candidates.retain(|node| needed.counts_towards_quorum(*node));
+                PartitionScan {
+                    partitions,
+                    needed,
+                    replicas: candidates.clone(),
+                    candidates,
+                    progress: SmallMap::new(),
+                    sends_records: None,
+                    disputed: None,
+                    rescans: 0,
+                }
+            });
         ListState {
             query,
             change: None,
             parts: parts.collect(),
+            part_indexes,
             responses: Vec::new(),
             pages: Vec::new(),
             scans: BTreeMap::new(),
@@ -282,7 +293,7 @@ impl ListState {
     /// partitions into one scan, except for disputed ones.
     fn plan_scans(&mut self, needs_more: impl Fn(&PartitionScan) -> bool) -> Vec<NodeScan> {
         let values = self.query.list.values;
-        let mut scans: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
+        let mut scans: SmallMap<(NodeId, bool, Option<Partition>), Vec<usize>> = SmallMap::new();
         for (index, part) in self.parts.iter_mut().enumerate() {
             while !part.candidates.is_empty() && needs_more(part) {
                 let node = part.candidates.remove(0);
@@ -292,22 +303,20 @@ impl ListState {
                 if records {
                     part.sends_records = Some(node);
                 }
-                let disputed_index = is_disputed.then_some(index);
+                let disputed = is_disputed.then_some(part.partitions[0]);
                 scans
-                    .entry((node, records, disputed_index))
+                    .entry((node, records, disputed))
                     .or_default()
                     .push(index);
             }
         }
         scans
             .into_iter()
-            .map(|((node, records, disputed_index), parts)| NodeScan {
+            .map(|((node, records, _), parts)| NodeScan {
                 node,
                 records,
+                listed: self.parts[parts[0]].disputed.clone().unwrap_or_default(),
                 parts,
-                listed: disputed_index
-                    .and_then(|index| self.parts[index].disputed.clone())
-                    .unwrap_or_default(),
             })
             .collect()
     }
@@ -326,12 +335,15 @@ impl ListState {
         self.scans.insert(id, scan);
     }
 
-    /// Maps partition indexes, as in [`NodeScan::parts`], to partitions.
+    /// Maps part indexes, as in [`NodeScan::parts`], to partitions.
     pub(crate) fn partitions<'a>(
         &'a self,
         parts: &'a [usize],
     ) -> impl Iterator<Item = Partition> + 'a {
-        parts.iter().map(|index| self.parts[*index].partition)
+        parts
+            .iter()
+            .flat_map(|index| &self.parts[*index].partitions)
+            .copied()
     }
 
     /// Records a scan result. `reply` is `None` if the node disconnected. Returns whether the
@@ -376,7 +388,8 @@ impl ListState {
         if let Some(scanned) = scanned {
             match parts[..] {
                 [index] if !listed.is_empty() => {
-                    self.pages.push((index, ReplicaPage { node, scanned }))
+                    let partition = self.parts[index].partitions[0];
+                    self.pages.push((partition, ReplicaPage { node, scanned }));
                 }
                 _ => self.responses.push(ScanResponse {
                     parts: parts.into_iter().collect(),
@@ -426,13 +439,6 @@ impl ListState {
             .filter_map(|response| response.upto.as_ref())
             .chain(&self.ends_at);
         let horizon = horizons.min_by(|a, b| range.order(a, b)).cloned();
-        let part_indexes: SmallMap<Partition, usize> = self
-            .parts
-            .iter()
-            .enumerate()
-            .map(|(index, part)| (part.partition, index))
-            .collect();
-        let part_of = |key: &str| part_indexes.get(&partition_of(key)).copied();
         let mut cursors: Vec<std::slice::Iter<'_, ScanEntry>> = self
             .responses
             .iter()
@@ -480,14 +486,17 @@ impl ListState {
             let first = digests.iter().flatten().next().copied();
             // Usually all responses agree, and the partition of the key need not be computed.
             let agreed = digests.iter().all(|d| *d == first) || {
-                let index = part_of(&text);
+                let index = self.part_indexes.get(&partition_of(&text));
                 let mut covering = self.responses.iter().zip(&digests).filter(|(response, _)| {
-                    index.is_some_and(|index| response.parts.contains(&index))
+                    index.is_some_and(|index| response.parts.contains(index))
                 });
                 covering.all(|(_, digest)| *digest == first)
             };
             if !agreed || (self.query.list.values && record.is_empty()) {
-                disputed.extend(part_of(&text));
+                let partition = partition_of(&text);
+                if self.part_indexes.contains_key(&partition) {
+                    disputed.insert(partition);
+                }
                 mismatches += 1;
             }
             bytes += page_bytes(&record);
@@ -502,31 +511,53 @@ impl ListState {
             return Page::Complete(keys, next);
         }
         self.ends_at = next;
-        let disputed_keys: Vec<(usize, Bytes)> = keys
-            .into_iter()
-            .filter_map(|listed| Some((part_of(&listed.key)?, listed.key.into())))
-            .filter(|(index, _)| disputed.contains(index))
-            .collect();
-        self.rescan(&disputed, disputed_keys, part_of);
+        self.rescan(disputed, keys, partition_of);
         Page::Disputed(mismatches)
     }
 
-    /// Discards the responses for the `disputed` partitions and prepares to rescan them. `listed`
-    /// holds their keys in the page.
+    /// Moves a partition into a part of its own, unless it is alone already. Returns that part's
+    /// index.
+    fn isolate(&mut self, partition: Partition) -> usize {
+        let index = self.part_indexes[&partition];
+        let shared = &mut self.parts[index];
+        if shared.partitions.len() == 1 {
+            return index;
+        }
+        shared.partitions.retain(|other| *other != partition);
+        let mut alone = shared.clone();
+        alone.partitions = vec![partition];
+        let index = self.parts.len();
+        self.parts.push(alone);
+        self.part_indexes.insert(partition, index);
+        index
+    }
+
+    /// Discards the responses for the `disputed` partitions and prepares to rescan them. `keys` is
+    /// the page so far.
     fn rescan(
         &mut self,
-        disputed: &BTreeSet<usize>,
-        listed: Vec<(usize, Bytes)>,
-        part_of: impl Fn(&str) -> Option<usize>,
+        disputed: BTreeSet<Partition>,
+        keys: Vec<ListPageEntry>,
+        partition_of: impl Fn(&str) -> Partition,
     ) {
-        for index in disputed {
+        let disputed: BTreeSet<usize> = disputed
+            .into_iter()
+            .map(|partition| self.isolate(partition))
+            .collect();
+        let part_of = |key: &str| self.part_indexes.get(&partition_of(key)).copied();
+        for index in &disputed {
             let part = &mut self.parts[*index];
             part.reset();
             part.disputed = Some(Vec::new());
             part.rescans += 1;
         }
-        for (index, key) in listed {
-            self.parts[index].disputed.get_or_insert_default().push(key);
+        for ListPageEntry { key, .. } in keys {
+            if let Some(index) = part_of(&key)
+                && disputed.contains(&index)
+            {
+                let listed = self.parts[index].disputed.get_or_insert_default();
+                listed.push(key.into());
+            }
         }
         for response in &mut self.responses {
             response.parts.retain(|index| !disputed.contains(index));
@@ -547,14 +578,15 @@ impl ListState {
     /// # Errors
     /// If a record cannot be decoded.
     pub(crate) fn merge_pages(&mut self, now_ms: u64) -> Result<Vec<PageRepair>, Rejection> {
-        let mut parts: BTreeMap<usize, Vec<ReplicaPage>> = BTreeMap::new();
-        for (index, page) in std::mem::take(&mut self.pages) {
-            parts.entry(index).or_default().push(page);
+        let mut parts: BTreeMap<Partition, Vec<ReplicaPage>> = BTreeMap::new();
+        for (partition, page) in std::mem::take(&mut self.pages) {
+            parts.entry(partition).or_default().push(page);
         }
         let mut merged = MergedPages::new(&self.query.range, parts.values().flatten());
         let mut repairs = Vec::new();
         let mut settled = BTreeSet::new();
-        for (index, mut pages) in parts {
+        for (partition, mut pages) in parts {
+            let index = self.part_indexes[&partition];
             let part = &self.parts[index];
             let range = &self.query.range;
             let is_confirmed = match part.first_unconfirmed_key(&pages, range) {
@@ -575,7 +607,6 @@ impl ListState {
             }
             settled.insert(index);
             let missing = merged.add(&self.query, &pages, now_ms)?;
-            let partition = part.partition;
             let missing = pages
                 .iter()
                 .zip(missing)
