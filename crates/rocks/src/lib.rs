@@ -46,6 +46,7 @@ mod readers;
 mod reads;
 mod row_cache;
 mod space;
+mod sparse;
 
 use std::cell::RefCell;
 use std::io;
@@ -60,7 +61,7 @@ use quorate_storage::disk::{
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark, Family,
     FeatureLevel, Op, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row, RowRange,
-    Stats, Storage, StorageError, Visitor, snapshot_row,
+    SparseReader, Stats, Storage, StorageError, Visitor, snapshot_row,
 };
 use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions};
 
@@ -78,6 +79,7 @@ use read_latency::{ReadLatencyTracker, ReadTimer};
 use readers::ReaderPool;
 use reads::ReadMemoryTracker;
 use row_cache::RowCache;
+use sparse::SharedIterator;
 
 pub use engine::RocksEngine;
 
@@ -582,6 +584,14 @@ impl Storage for Rocks {
             }
         }
         Ok(())
+    }
+
+    fn sparse_reader(&self, family: Family) -> Option<Box<dyn SparseReader + '_>> {
+        // Its lookups read filter blocks, which the prefetch of a range does not load.
+        if self.is_slow() {
+            return None;
+        }
+        Some(Box::new(SharedIterator::new(self, family)))
     }
 
     fn is_slow(&self) -> bool {

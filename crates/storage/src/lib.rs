@@ -197,6 +197,21 @@ pub struct RowRange<'a> {
     pub is_hot: bool,
 }
 
+/// Visits many ranges of one family. It is faster than [`Storage::visit_range`] if most of them
+/// are nearly empty.
+pub trait SparseReader {
+    /// Like [`Storage::visit_range`], but may read entries as [`Storage::get`] does.
+    ///
+    /// # Errors
+    ///
+    /// As [`Storage::visit_range`].
+    fn visit_range(
+        &mut self,
+        range: RowRange<'_>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), StorageError>;
+}
+
 /// An ordered byte map with column families, synchronous reads and asynchronous durability. See the
 /// [crate documentation](crate) for the guarantees.
 pub trait Storage {
@@ -283,6 +298,11 @@ pub trait Storage {
             })?;
         }
         Ok(found)
+    }
+
+    /// Returns a reader for many ranges, or `None` if it would gain nothing.
+    fn sparse_reader(&self, _family: Family) -> Option<Box<dyn SparseReader + '_>> {
+        None
     }
 
     /// Whether reads that miss the engine's cache are currently slow. If not, they are served from

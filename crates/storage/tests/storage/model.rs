@@ -9,7 +9,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableWatermark, Family, RowRange, Storage,
-    StorageError,
+    StorageError, Visitor,
 };
 
 /// An engine, with the component that delivers its events.
@@ -179,28 +179,23 @@ pub(crate) fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(),
                 prop_assert_eq!(got, expected);
             }
             Step::Visit(family, from, to, reverse, end) => {
-                let mut got = Vec::new();
                 let range = RowRange {
                     from: &from,
                     to: to.as_deref(),
                     reverse,
                     is_hot: reverse,
                 };
-                let visited = engine
-                    .storage()
-                    .visit_range(family, range, &mut |key, value| {
-                        let key = key.to_vec();
-                        let value = value.to_vec();
-                        got.push((Bytes::from(key), Bytes::from(value)));
-                        if got.len() < end {
-                            ControlFlow::Continue(())
-                        } else {
-                            ControlFlow::Break(())
-                        }
-                    });
-                visited.unwrap();
                 let expected = expected(&model, family, &from, to.as_deref(), reverse, end);
-                prop_assert_eq!(got, expected);
+                let storage = engine.storage();
+                let got = collect(end, |visitor| storage.visit_range(family, range, visitor));
+                prop_assert_eq!(&got, &expected);
+                if let Some(mut reader) = storage.sparse_reader(family) {
+                    // The second visit reuses the reader.
+                    for _ in 0..2 {
+                        let got = collect(end, |visitor| reader.visit_range(range, visitor));
+                        prop_assert_eq!(&got, &expected);
+                    }
+                }
             }
             Step::Advance => {
                 let events = engine.events();
@@ -226,6 +221,24 @@ pub(crate) fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(),
         prop_assert_eq!(all, expected(&model, family, b"", None, false, usize::MAX));
     }
     Ok(())
+}
+
+/// Collects the entries of a visit, and stops it after `limit` of them.
+fn collect(
+    limit: usize,
+    visit: impl FnOnce(&mut Visitor<'_>) -> Result<(), StorageError>,
+) -> Vec<(Bytes, Bytes)> {
+    let mut entries = Vec::new();
+    let visited = visit(&mut |key, value| {
+        entries.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        if entries.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    visited.unwrap();
+    entries
 }
 
 /// An empty or reversed range is valid, and contains nothing.

@@ -29,16 +29,17 @@ use quorate_protocol::{
     ReplicaReply, ScanEntry, ScanPage, ScanRequest, VnodeId,
 };
 use quorate_ring::{KeyspaceId, Partition};
-use quorate_storage::{PrefetchTarget, RowRange, Storage};
+use quorate_storage::{PrefetchTarget, RowRange, SparseReader, Storage};
 
 use crate::kinds::rules_of;
 use crate::replica::Replica;
-use crate::replica::records::empty_ranges::RECORDS_MIN;
+use crate::replica::records::empty_ranges::{EmptyRangeCache, RECORDS_MIN};
 use crate::replica::rows::records::{self, BucketRecordRange};
 use crate::replica::rows::{
     Bounds, KeyRef, decode, prefetch, record_decode_error, snapshots, unreadable,
 };
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
+use crate::replica::vnodes::Vnodes;
 
 /// The limit on the size of a scan's entries, in bytes. The last entry may exceed it. A page of
 /// very long keys can therefore be shorter than requested.
@@ -260,6 +261,17 @@ struct Cursor {
     paused: Option<(Bytes, Option<u64>)>,
 }
 
+/// What the partitions of one time slice share.
+struct TimeSlice<'a> {
+    storage: &'a dyn Storage,
+    reader: Option<Box<dyn SparseReader + 'a>>,
+    vnodes: &'a Vnodes,
+    empty_ranges: &'a mut EmptyRangeCache,
+    now_ms: u64,
+    /// The remaining work units.
+    units: usize,
+}
+
 /// Why the scan of a partition stops after a record.
 enum StopReason {
     /// The partition has used up its share, or the reply is full.
@@ -377,10 +389,22 @@ impl ScanJob {
         units: usize,
     ) -> Option<ReplicaReply> {
         self.end_if_changed(replica);
-        let mut units = units.max(SEEK_UNITS + 1);
+        let storage = replica.disk.storage();
+        let mut slice = TimeSlice {
+            storage,
+            reader: if self.is_single {
+                None
+            } else {
+                records::sparse_reader(storage)
+            },
+            vnodes: &replica.vnodes,
+            empty_ranges: replica.records.empty_ranges_mut(),
+            now_ms: replica.wall_clock.now_ms,
+            units: units.max(SEEK_UNITS + 1),
+        };
         let prefetched = self.prefetched.take();
         let rest_before = self.rest.len();
-        while units > SEEK_UNITS {
+        while slice.units > SEEK_UNITS {
             let begun = rest_before - self.rest.len();
             if self.reading.is_none() && !self.rest.is_empty() && prefetched == Some(begun) {
                 break;
@@ -388,8 +412,8 @@ impl ScanJob {
             let Some(mut cursor) = self.next_cursor() else {
                 return Some(ReplicaReply::Scanned(self.finish()));
             };
-            units -= SEEK_UNITS;
-            match self.scan_partition(replica, &mut cursor, &mut units) {
+            slice.units -= SEEK_UNITS;
+            match self.scan_partition(&mut slice, &mut cursor) {
                 Ok(true) => {
                     self.reading = Some(cursor);
                     // If the rows were prefetched, end the time slice here. The scan may skip an
@@ -516,27 +540,22 @@ impl ScanJob {
     }
 
     /// Continues the scan of one partition. Returns whether it may have more to read.
-    fn scan_partition<W>(
+    fn scan_partition(
         &mut self,
-        replica: &mut Replica<W>,
+        slice: &mut TimeSlice<'_>,
         cursor: &mut Cursor,
-        units: &mut usize,
     ) -> Result<bool, Rejection> {
-        let vnode = self.vnode(cursor.partition);
-        let changes = replica.vnodes.change_count(vnode);
-        let now_ms = replica.wall_clock.now_ms;
-        let storage = replica.disk.storage();
-        let empty_ranges = replica.records.empty_ranges_mut();
+        let storage = slice.storage;
         let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
         let range = self.remaining_range(cursor);
-        let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
+        let rows = slice.empty_ranges.skip(range.rows(&bucket), range.reverse);
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
         let mut run = TombstoneRun::default();
         let mut entries = Vec::new();
         let mut found_empty = Vec::new();
         let mut failure = None;
         let mut stop = None;
-        let visitor = |row: &[u8], stored: &[u8]| {
+        let mut visitor = |row: &[u8], stored: &[u8]| {
             let record = &*match snapshots::resolve(storage, row, stored) {
                 Ok(record) => record,
                 Err(error) => {
@@ -550,12 +569,12 @@ impl ScanJob {
             } else {
                 1
             };
-            *units = units.saturating_sub(cost(stored));
+            slice.units = slice.units.saturating_sub(cost(stored));
             let mut reason = None;
             let mut is_listed = false;
             if Record::has_values(record) {
                 found_empty.extend(run.end(&range, Some(key)));
-                match self.rules.digest(record, now_ms) {
+                match self.rules.digest(record, slice.now_ms) {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
                         is_listed = true;
@@ -566,7 +585,7 @@ impl ScanJob {
                         return ControlFlow::Break(());
                     }
                 }
-                if empty_ranges.continues_after(row, range.reverse) {
+                if slice.empty_ranges.continues_after(row, range.reverse) {
                     reason = Some(StopReason::Pause);
                 }
             } else {
@@ -575,7 +594,7 @@ impl ScanJob {
             let is_full = self.is_single && self.bytes >= self.bytes_max;
             if cursor.left.consume(key, is_listed, weight) || is_full {
                 reason = Some(StopReason::Truncate);
-            } else if *units == 0 || self.is_overfull() {
+            } else if slice.units == 0 || self.is_overfull() {
                 reason = Some(StopReason::Pause);
             }
             let Some(reason) = reason else {
@@ -589,7 +608,10 @@ impl ScanJob {
             is_hot,
             ..rows.as_range()
         };
-        let visited = records::visit(storage, row_range, visitor);
+        let visited = match &mut slice.reader {
+            Some(reader) => reader.visit_range(row_range, &mut visitor),
+            None => records::visit(storage, row_range, visitor),
+        };
         if let Err(error) = failure.map_or(visited, Err) {
             return Err(unreadable(&error));
         }
@@ -607,13 +629,14 @@ impl ScanJob {
         found_empty.extend(run.end(&scanned, None));
         for found in found_empty {
             if let Bounds { from, to: Some(to) } = found.rows(&bucket) {
-                empty_ranges.insert(from, to);
+                slice.empty_ranges.insert(from, to);
             }
         }
         let is_paused = match stop {
             None => false,
             Some((StopReason::Pause, key)) => {
                 cursor.range = cursor.range.clone().after(&key);
+                let changes = slice.vnodes.change_count(self.vnode(cursor.partition));
                 cursor.paused = Some((key, changes));
                 true
             }

@@ -8,7 +8,8 @@ use quorate_crdt::{id_bytes, totals_bytes};
 use quorate_protocol::{BucketId, Rejection};
 use quorate_ring::Partition;
 use quorate_storage::{
-    Batch, Family, PrefetchRange, PrefetchTarget, Row, RowRange, Storage, StorageError,
+    Batch, Family, PrefetchRange, PrefetchTarget, Row, RowRange, SparseReader, Storage,
+    StorageError,
 };
 
 use crate::config::SNAPSHOT_ITEMS_MIN;
@@ -411,6 +412,11 @@ pub(crate) fn visit(
     mut visitor: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
 ) -> Result<(), StorageError> {
     storage.visit_range(Family::Records, range, &mut visitor)
+}
+
+/// Returns a reader that replaces [`visit`] for many nearly empty ranges, if the engine has one.
+pub(crate) fn sparse_reader(storage: &dyn Storage) -> Option<Box<dyn SparseReader + '_>> {
+    storage.sparse_reader(Family::Records)
 }
 
 /// Returns the storage key of the first record in the inclusive range `first..=last`.
