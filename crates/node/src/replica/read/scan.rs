@@ -68,8 +68,13 @@ const EXTENDED_PAGES_MAX: usize = 12;
 /// The digest of a key without a visible value.
 pub(crate) const NO_VALUE: u64 = 0;
 
-/// Scans with a limit of at most this many keys populate the storage engine's block cache.
+/// Single-partition scans with a limit of at most this many keys populate the storage engine's
+/// block cache.
 const HOT_KEYS_MAX: usize = 1_000;
+
+/// Like [`HOT_KEYS_MAX`], for other scans. Such a page takes less than a block from each partition,
+/// so the next page reads the same blocks. A [`SparseReader`] also needs them in the cache.
+const HOT_SCATTERED_KEYS_MAX: usize = 100;
 
 /// How many partitions are prefetched for the first time slice.
 const PREFETCHED_FIRST: usize = 8;
@@ -549,7 +554,11 @@ impl ScanJob {
         let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
         let range = self.remaining_range(cursor);
         let rows = slice.empty_ranges.skip(range.rows(&bucket), range.reverse);
-        let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
+        let is_hot = if self.is_single {
+            self.limit <= HOT_KEYS_MAX
+        } else {
+            self.limit <= HOT_SCATTERED_KEYS_MAX
+        };
         let mut run = TombstoneRun::default();
         let mut entries = Vec::new();
         let mut found_empty = Vec::new();
