@@ -179,6 +179,7 @@ pub(crate) struct ScanJob {
     keyspace: KeyspaceId,
     bucket: BucketId,
     rules: &'static dyn ValueSemantics,
+    /// The requested keys, up to `horizon`.
     range: KeyRange,
     limit: usize,
     /// Whether to return the records.
@@ -258,7 +259,7 @@ impl PartitionBudget {
 #[derive(Debug)]
 struct Cursor {
     partition: Partition,
-    /// The keys that are still to be read.
+    /// The keys that are still to be read, up to the horizon.
     range: KeyRange,
     /// The partition's remaining budget.
     left: PartitionBudget,
@@ -457,7 +458,7 @@ impl ScanJob {
         let mut targets = Vec::new();
         for cursor in self.reading.iter().chain(&next) {
             let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
-            let range = self.remaining_range(cursor);
+            let range = &cursor.range;
             let rows = replica
                 .records
                 .empty_ranges()
@@ -501,10 +502,10 @@ impl ScanJob {
             && self.is_atomic
             && *changes != replica.vnodes.change_count(self.vnode(cursor.partition))
         {
-            // Use the earlier of this key and the current horizon, which a full reply may have
-            // moved.
-            let horizons = self.horizon.take().into_iter().chain([last.clone()]);
-            self.horizon = horizons.min_by(|a, b| self.range.order(a, b));
+            // A full reply may already have moved the horizon before this key.
+            if self.range.contains(last) {
+                self.move_horizon(last.clone());
+            }
             self.reading = None;
         }
     }
@@ -536,12 +537,14 @@ impl ScanJob {
         }
     }
 
-    /// The keys from a cursor to the horizon.
-    fn remaining_range(&self, cursor: &Cursor) -> KeyRange {
-        match &self.horizon {
-            Some(horizon) => cursor.range.clone().up_to(horizon),
-            None => cursor.range.clone(),
-        }
+    /// Ends the scan's range at this key.
+    fn move_horizon(&mut self, key: Bytes) {
+        assert!(
+            self.range.contains(&key),
+            "the horizon only moves towards the beginning"
+        );
+        self.range = self.range.clone().up_to(&key);
+        self.horizon = Some(key);
     }
 
     /// Continues the scan of one partition. Returns whether it may have more to read.
@@ -552,7 +555,7 @@ impl ScanJob {
     ) -> Result<bool, Rejection> {
         let storage = slice.storage;
         let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
-        let range = self.remaining_range(cursor);
+        let range = &cursor.range;
         let rows = slice.empty_ranges.skip(range.rows(&bucket), range.reverse);
         let is_hot = if self.is_single {
             self.limit <= HOT_KEYS_MAX
@@ -582,7 +585,7 @@ impl ScanJob {
             let mut reason = None;
             let mut is_listed = false;
             if Record::has_values(record) {
-                found_empty.extend(run.end(&range, Some(key)));
+                found_empty.extend(run.end(range, Some(key)));
                 match self.rules.digest(record, slice.now_ms) {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
@@ -626,16 +629,16 @@ impl ScanJob {
         }
         let last = stop.as_ref().map(|(_, key)| key);
         let scanned = match last {
-            Some(last) => range.clone().up_to(last),
-            None => range.clone(),
+            Some(last) => &range.clone().up_to(last),
+            None => range,
         };
-        self.add_requested_records(storage, &bucket, &scanned, &mut entries)?;
+        self.add_requested_records(storage, &bucket, scanned, &mut entries)?;
         for found in &entries {
             // Detect corruption before sending the record.
             decode(&found.entry.record)?;
         }
         self.found.extend(entries);
-        found_empty.extend(run.end(&scanned, None));
+        found_empty.extend(run.end(scanned, None));
         for found in found_empty {
             if let Bounds { from, to: Some(to) } = found.rows(&bucket) {
                 slice.empty_ranges.insert(from, to);
@@ -650,17 +653,16 @@ impl ScanJob {
                 true
             }
             Some((StopReason::Truncate, key)) => {
-                let before = self.horizon.replace(key.clone());
-                assert!(
-                    before.is_none_or(|before| self.range.order(&key, &before).is_le()),
-                    "the horizon only moves towards the beginning"
-                );
+                self.move_horizon(key);
                 false
             }
         };
         let has_long_groups = cursor.left.last_group.is_some() && self.found.len() > 2 * self.limit;
         if self.is_overfull() || has_long_groups {
             self.truncate_entries();
+        }
+        if is_paused && let Some(horizon) = &self.horizon {
+            cursor.range = cursor.range.clone().up_to(horizon);
         }
         Ok(is_paused)
     }
@@ -742,7 +744,7 @@ impl ScanJob {
         }
         if count < self.found.len() {
             self.found.truncate(count);
-            self.horizon = self.found.last().map(|found| found.entry.key.clone());
+            self.move_horizon(self.found[count - 1].entry.key.clone());
         }
     }
 
