@@ -5,7 +5,8 @@
 //! distribution is not known in advance, so the scan reads somewhat more than an equal share from
 //! each partition. If a partition has more keys than were read, the overall result is complete only
 //! up to the last key read there: the scan's *horizon*. The scan drops entries beyond the horizon,
-//! and reads later partitions only up to it.
+//! and reads later partitions only up to it. Once it has found more than a page, the horizon also
+//! moves to the end of that page.
 //!
 //! A group is a key range within one partition, so a share is extended to the first key of the next
 //! group. Otherwise a page would end within the first large group.
@@ -657,8 +658,7 @@ impl ScanJob {
                 false
             }
         };
-        let has_long_groups = cursor.left.last_group.is_some() && self.found.len() > 2 * self.limit;
-        if self.is_overfull() || has_long_groups {
+        if self.is_overfull() || self.has_surplus_keys() {
             self.truncate_entries();
         }
         if is_paused && let Some(horizon) = &self.horizon {
@@ -671,6 +671,11 @@ impl ScanJob {
     /// reads less of the remaining partitions. The margin amortizes the sorting.
     fn is_overfull(&self) -> bool {
         !self.is_single && self.bytes > self.bytes_max + self.bytes_max / 4
+    }
+
+    /// Like [`ScanJob::is_overfull`], for the number of keys.
+    fn has_surplus_keys(&self) -> bool {
+        !self.is_single && self.found.len() > self.limit + self.limit / 8
     }
 
     /// Builds a key's entry, and counts it towards the reply's limits.
@@ -723,8 +728,9 @@ impl ScanJob {
     fn truncate_entries(&mut self) {
         let range = &self.range;
         if !self.is_single || !self.listed.is_empty() {
+            // The stable sort is faster here, because the entries of the last call are in order.
             self.found
-                .sort_unstable_by(|a, b| range.order(&a.entry.key, &b.entry.key));
+                .sort_by(|a, b| range.order(&a.entry.key, &b.entry.key));
         }
         if let Some(horizon) = &self.horizon {
             let within = self
