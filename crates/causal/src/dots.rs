@@ -1,13 +1,19 @@
 //! Version vectors with gaps: sets of write ids (dots), stored as counter intervals per actor.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
+use smallvec::SmallVec;
+
+use crate::actor_map::ActorMap;
 use crate::{Actor, Dot, DotRange};
 
 /// The threshold below which a join or subtraction processes intervals one by one. Larger inputs
 /// are processed in a single pass, to avoid quadratic time.
 const FEW_INTERVALS: usize = 8;
+
+/// The number of intervals that a set stores without an allocation. An overwritten key collects
+/// about this many before its dots get [ranges](DotRange) that coalesce.
+const INLINE_INTERVALS: usize = 4;
 
 /// A set of counters, stored as disjoint intervals in ascending order. No two intervals touch.
 ///
@@ -17,14 +23,16 @@ const FEW_INTERVALS: usize = 8;
 pub struct IntervalSet {
     /// Inclusive `(first, last)` pairs. Invariant: `1 <= first <= last`, and each `first` exceeds
     /// the previous `last` by at least two.
-    intervals: Vec<(u64, u64)>,
+    intervals: SmallVec<[(u64, u64); INLINE_INTERVALS]>,
 }
 
 impl IntervalSet {
     /// Creates a set from intervals that are in ascending order and do not touch.
     pub(crate) fn from_sorted(intervals: Vec<(u64, u64)>) -> Self {
         debug_assert!(intervals.is_sorted_by(|a, b| a.1 + 1 < b.0));
-        IntervalSet { intervals }
+        IntervalSet {
+            intervals: intervals.into(),
+        }
     }
 
     /// Whether `counter` is in the set.
@@ -76,7 +84,8 @@ impl IntervalSet {
         if to == from + 1 && self.intervals[from] == merged {
             return false;
         }
-        self.intervals.splice(from..to, [merged]);
+        self.intervals[from] = merged;
+        self.intervals.drain(from + 1..to);
         true
     }
 
@@ -90,7 +99,7 @@ impl IntervalSet {
             return grew;
         }
         // The stable sort merges two ascending runs in linear time.
-        let mut all = [&self.intervals[..], &other.intervals].concat();
+        let mut all = [&self.intervals[..], &other.intervals[..]].concat();
         all.sort();
         let before = std::mem::take(self);
         for (first, last) in all {
@@ -131,8 +140,10 @@ impl IntervalSet {
         }
         let before = (self.intervals[from].0 < first).then(|| (self.intervals[from].0, first - 1));
         let after = (self.intervals[to - 1].1 > last).then(|| (last + 1, self.intervals[to - 1].1));
-        self.intervals
-            .splice(from..to, before.into_iter().chain(after));
+        self.intervals.drain(from..to);
+        for remainder in [after, before].into_iter().flatten() {
+            self.intervals.insert(from, remainder);
+        }
         true
     }
 
@@ -203,10 +214,10 @@ impl IntervalSet {
         let (lower, upper) = self.intervals.split_at(self.len() / 2);
         let middle = upper[0].0;
         let lower = IntervalSet {
-            intervals: lower.to_vec(),
+            intervals: SmallVec::from_slice(lower),
         };
         let upper = IntervalSet {
-            intervals: upper.to_vec(),
+            intervals: SmallVec::from_slice(upper),
         };
         (lower, middle, upper)
     }
@@ -254,7 +265,7 @@ impl fmt::Debug for IntervalSet {
 #[derive(Clone, PartialEq, Eq, Default, Hash)]
 pub struct DotSet {
     /// Invariant: every actor in the map has at least one interval.
-    actors: BTreeMap<Actor, IntervalSet>,
+    actors: ActorMap,
 }
 
 impl DotSet {
@@ -268,7 +279,7 @@ impl DotSet {
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         self.actors
-            .get(&dot.actor)
+            .get(dot.actor)
             .is_some_and(|intervals| intervals.contains(dot.counter))
     }
 
@@ -288,14 +299,14 @@ impl DotSet {
     /// # Panics
     /// If `first` is zero or greater than `last`.
     pub fn insert_interval(&mut self, actor: Actor, first: u64, last: u64) -> bool {
-        self.actors.entry(actor).or_default().insert(first, last)
+        self.actors.get_or_insert(actor).insert(first, last)
     }
 
     /// Adds everything in `other`. Returns whether any of it was new.
     pub fn join(&mut self, other: &DotSet) -> bool {
         let mut grew = false;
-        for (actor, intervals) in &other.actors {
-            grew |= self.actors.entry(*actor).or_default().join(intervals);
+        for (actor, intervals) in other.iter() {
+            grew |= self.actors.get_or_insert(actor).join(intervals);
         }
         grew
     }
@@ -314,7 +325,7 @@ impl DotSet {
     #[must_use]
     pub fn covers_interval(&self, actor: Actor, first: u64, last: u64) -> bool {
         self.actors
-            .get(&actor)
+            .get(actor)
             .is_some_and(|intervals| intervals.covers_interval(first, last))
     }
 
@@ -322,9 +333,9 @@ impl DotSet {
     #[must_use]
     pub fn intersection(&self, other: &DotSet) -> DotSet {
         let mut both = DotSet::new();
-        for (actor, intervals) in &self.actors {
+        for (actor, intervals) in self.iter() {
             if let Some(other_intervals) = other.actors.get(actor) {
-                both.set_intervals(*actor, intervals.intersection(other_intervals));
+                both.set_intervals(actor, intervals.intersection(other_intervals));
             }
         }
         both
@@ -333,7 +344,7 @@ impl DotSet {
     /// Removes every dot of `other`. Returns whether any of them was in the set.
     pub fn subtract(&mut self, other: &DotSet) -> bool {
         let mut shrank = false;
-        for (actor, removed) in &other.actors {
+        for (actor, removed) in other.iter() {
             let Some(own) = self.actors.get_mut(actor) else {
                 continue;
             };
@@ -348,29 +359,27 @@ impl DotSet {
     /// The intervals of one actor, or `None` if it has no dot in the set.
     #[must_use]
     pub fn intervals(&self, actor: Actor) -> Option<&IntervalSet> {
-        self.actors.get(&actor)
+        self.actors.get(actor)
     }
 
     /// Replaces the intervals of one actor, for example when they are read back from disk.
     pub fn set_intervals(&mut self, actor: Actor, intervals: IntervalSet) {
         if intervals.is_empty() {
-            self.actors.remove(&actor);
+            self.actors.remove(actor);
         } else {
-            self.actors.insert(actor, intervals);
+            *self.actors.get_or_insert(actor) = intervals;
         }
     }
 
     /// Iterates over the actors and their intervals, in ascending actor order.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, &IntervalSet)> + '_ {
-        self.actors
-            .iter()
-            .map(|(actor, intervals)| (*actor, intervals))
+        self.actors.iter()
     }
 
     /// The number of intervals of all actors.
     #[must_use]
     pub fn interval_count(&self) -> usize {
-        self.actors.values().map(IntervalSet::len).sum()
+        self.iter().map(|(_, intervals)| intervals.len()).sum()
     }
 
     /// The number of actors that have a dot in the set.
@@ -382,7 +391,7 @@ impl DotSet {
     /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.actors.is_empty()
+        self.actors() == 0
     }
 }
 

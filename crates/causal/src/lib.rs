@@ -36,6 +36,7 @@
 //!
 //! The crate is pure: it uses no clock, no randomness and no I/O.
 
+mod actor_map;
 mod context;
 mod digest;
 mod dot;
