@@ -74,39 +74,46 @@ impl Record {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let payloads: usize = self.live().iter().map(|s| s.payload.len()).sum();
-        let header_bytes = if self.live().len() < MANY_VALUES {
-            32
-        } else {
-            8
-        };
-        let mut out = BytesMut::with_capacity(
-            payloads + 64 + self.live().len() * header_bytes + self.tombstones().actors() * 32,
-        );
-        let has_expiries = self.live().iter().any(|s| s.expiry.ever_had_ttl());
-        if self.live().len() >= MANY_VALUES {
-            put_run_length_headers(&mut out, self.live(), has_expiries);
+        self.encode_truncated(&[], usize::MAX)
+    }
+
+    /// Returns `prefix`, followed by the encoding that the record would have if each payload were
+    /// truncated to `payload_bytes_max` bytes. That limit must be greater than the length of
+    /// [`NO_DATA`], because shorter payloads have special meanings.
+    #[must_use]
+    pub fn encode_truncated(&self, prefix: &[u8], payload_bytes_max: usize) -> Bytes {
+        debug_assert!(payload_bytes_max > NO_DATA.len());
+        let live = self.live();
+        let payload_len = |sibling: &Sibling| sibling.payload.len().min(payload_bytes_max);
+        let payloads: usize = live.iter().map(payload_len).sum();
+        let header_bytes = if live.len() < MANY_VALUES { 32 } else { 8 };
+        let metadata_bytes = 64 + live.len() * header_bytes + self.tombstones().actors() * 32;
+        let mut out = BytesMut::with_capacity(prefix.len() + metadata_bytes + payloads);
+        out.put_slice(prefix);
+        let has_expiries = live.iter().any(|s| s.expiry.ever_had_ttl());
+        if live.len() >= MANY_VALUES {
+            put_run_length_headers(&mut out, live, has_expiries, payload_bytes_max);
         } else {
             out.put_u8(if has_expiries { WITH_EXPIRIES } else { PLAIN });
-            put_varint(&mut out, self.live().len() as u64);
-            for sibling in self.live() {
+            put_varint(&mut out, live.len() as u64);
+            for sibling in live {
                 put_range(&mut out, &sibling.range);
-                put_varint(&mut out, sibling.payload.len() as u64);
+                put_varint(&mut out, payload_len(sibling) as u64);
                 if has_expiries {
                     put_expiry(&mut out, sibling);
                 }
             }
         }
-        if self.live().iter().any(|s| s.expiry.written_ms > 0) {
-            out[0] |= WRITE_TIMES;
-            put_write_times(&mut out, self.live());
+        if live.iter().any(|s| s.expiry.written_ms > 0) {
+            out[prefix.len()] |= WRITE_TIMES;
+            put_write_times(&mut out, live);
         }
         if self.is_self_contained() {
-            out[0] |= SELF_CONTAINED;
+            out[prefix.len()] |= SELF_CONTAINED;
         }
         put_dots(&mut out, self.tombstones());
-        for sibling in self.live() {
-            out.put_slice(&sibling.payload);
+        for sibling in live {
+            out.put_slice(&sibling.payload[..payload_len(sibling)]);
         }
         out.freeze()
     }
@@ -310,7 +317,12 @@ fn put_expiry(out: &mut BytesMut, sibling: &Sibling) {
     }
 }
 
-fn put_run_length_headers(out: &mut BytesMut, live: &[Sibling], has_expiries: bool) {
+fn put_run_length_headers(
+    out: &mut BytesMut,
+    live: &[Sibling],
+    has_expiries: bool,
+    payload_bytes_max: usize,
+) {
     out.put_u8(if has_expiries {
         MANY_WITH_EXPIRIES
     } else {
@@ -324,7 +336,7 @@ fn put_run_length_headers(out: &mut BytesMut, live: &[Sibling], has_expiries: bo
         let mut previous = 0;
         for sibling in siblings {
             let range = sibling.range;
-            let len = sibling.payload.len() as u64;
+            let len = sibling.payload.len().min(payload_bytes_max) as u64;
             put_varint(out, range.dot.counter - previous);
             put_varint(out, range.dot.counter - range.after - 1);
             if !has_expiries {

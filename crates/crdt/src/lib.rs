@@ -240,6 +240,15 @@ pub fn record_header(record: &Record) -> Option<Record> {
     Some(record.truncated(value.range.dot, header_bytes))
 }
 
+/// Returns `prefix`, followed by the encoded [`record_header`], without copying the record.
+#[must_use]
+pub fn encode_record_header(prefix: &[u8], record: &Record) -> Option<Bytes> {
+    let value = sole_value(record)?;
+    let header_bytes = detect_format(&value.payload).header_bytes(&value.payload)?;
+    // The only other sibling can be an expiry entry, which has no payload to truncate.
+    Some(record.encode_truncated(prefix, header_bytes))
+}
+
 /// Whether a change adds a value to a record. An item that only records a removal does not count.
 #[must_use]
 pub fn adds_value(record: &Record, change: &Record) -> bool {

@@ -568,6 +568,16 @@ proptest! {
     }
 
     #[test]
+    fn truncating_and_encoding_commute(record in any_record(), len in 2..6_usize) {
+        let mut truncated = record.clone();
+        for sibling in record.live() {
+            truncated = truncated.truncated(sibling.range.dot, len);
+        }
+        let expected = [&b"prefix"[..], &truncated.encode()].concat();
+        prop_assert_eq!(record.encode_truncated(b"prefix", len), expected);
+    }
+
+    #[test]
     fn the_head_of_a_record_shows_expired_values(record in any_record(), at in 1..=u64::MAX) {
         let bytes = record.encode();
         let mut shown = record.clone();

@@ -3,7 +3,7 @@
 use quorate_causal::{Actor, Dot, DotRange, Record};
 use quorate_crdt::{
     Action, CausalContext, ExpiryRule, ExpiryUpdate, KeyCommand, NewValue, Operation,
-    OperationBatch, ValueKind, Write, record_header,
+    OperationBatch, ValueKind, Write, encode_record_header, record_header,
 };
 
 use crate::common::{Replica, START_MS, inputs};
@@ -62,6 +62,10 @@ fn a_header_gives_the_same_change_as_its_record() {
             let record = record_after(kind, &[write(old), write(old)]);
             let header = record_header(&record).unwrap();
             assert!(header.encode().len() < 150, "{kind:?}");
+            assert_eq!(
+                encode_record_header(b"digest", &record).unwrap(),
+                [&b"digest"[..], &header.encode()].concat()
+            );
             // The clock is behind the old timestamp, after it, and after the expiry time.
             for now_ms in [START_MS - 100, START_MS + 100, LATER_MS + 100] {
                 for new in &overwrites(kind) {

@@ -10,6 +10,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record};
+use quorate_crdt::encode_record_header;
 use quorate_merkle::{Range, position};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Family, PrefetchSkipRule, PrefetchTarget, Storage, StorageError};
@@ -88,18 +89,20 @@ pub(crate) fn put(leaf: Leaf<'_>, digest: Option<Digest>, batch: &mut Batch) {
     put_with_header(leaf, digest, None, batch);
 }
 
-/// Like [`put`], with the header of the record that is in the same batch.
+/// Like [`put`], with the header of `record`, which must be in the same batch.
 pub(super) fn put_with_header(
     leaf: Leaf<'_>,
     digest: Option<Digest>,
-    header: Option<&Record>,
+    record: Option<&Record>,
     batch: &mut Batch,
 ) {
     let Some(Digest(digest)) = digest else {
         return batch.delete(Family::Trees, leaf.row());
     };
-    let header = header.map_or(Bytes::new(), Record::encode);
-    batch.put(Family::Trees, leaf.row(), [&digest, &header[..]].concat());
+    let value = record
+        .and_then(|record| encode_record_header(&digest, record))
+        .unwrap_or_else(|| Bytes::copy_from_slice(&digest));
+    batch.put(Family::Trees, leaf.row(), value);
 }
 
 /// Removes the header from a leaf, if it has one, and keeps the digest.

@@ -336,9 +336,8 @@ pub(crate) fn put<'a>(
     if leaf.is_some() || before.allows_header || after.allows_header {
         let has_header =
             after.allows_header && value_bytes(record) >= thresholds.header_value_bytes_min;
-        let header = has_header.then(|| quorate_crdt::record_header(record));
         let leaf = leaf.unwrap_or_else(|| Leaf::for_key(key_ref));
-        leaves::put_with_header(leaf, after.digest, header.flatten().as_ref(), batch);
+        leaves::put_with_header(leaf, after.digest, has_header.then_some(record), batch);
     } else if before.digest.is_none() && !before.needs_purge {
         // Delete any header in the leaf. If the disk lost the previous record, its header may
         // remain, and would lack the new tombstones.
