@@ -33,6 +33,7 @@
 //!   lowest bit is set if an expiry time follows because it differs from the previous one.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 use thiserror::Error;
 
 use crate::expiry::{ExpiryTable, WRITTEN_MS_MAX};
@@ -124,17 +125,15 @@ impl Record {
     /// If [`Record::encode`] cannot have written these bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let (headers, tombstones, mut offset) = decode_metadata(bytes)?;
-        let live = headers
-            .into_iter()
-            .map(|SiblingHeader { range, len, expiry }| {
-                let payload = bytes.slice(offset..offset + len as usize);
-                offset += payload.len();
-                Sibling {
-                    range,
-                    payload,
-                    expiry,
-                }
-            });
+        let live = headers.iter().map(|&SiblingHeader { range, len, expiry }| {
+            let payload = bytes.slice(offset..offset + len as usize);
+            offset += payload.len();
+            Sibling {
+                range,
+                payload,
+                expiry,
+            }
+        });
         let record = Record::from_sorted(live.collect(), tombstones);
         if bytes[0] & SELF_CONTAINED == 0 {
             return Ok(record);
@@ -210,7 +209,7 @@ impl Record {
 
 /// Validates an encoded record. Returns its sibling headers, its tombstones and the offset of its
 /// payloads.
-fn decode_metadata(bytes: &[u8]) -> Result<(Vec<SiblingHeader>, DotSet, usize), DecodeError> {
+fn decode_metadata(bytes: &[u8]) -> Result<(SiblingHeaders, DotSet, usize), DecodeError> {
     let mut reader = Reader::new(bytes);
     let headers = reader.headers()?;
     let tombstones = reader.dots()?;
@@ -235,13 +234,28 @@ struct SiblingHeader {
     expiry: Expiry,
 }
 
+/// The headers of a record. Most records have one value, and at most one expiry entry.
+type SiblingHeaders = SmallVec<[SiblingHeader; 2]>;
+
 impl IntervalSet {
     /// Encodes the intervals.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(4 + self.len() * 6);
+        let mut out = BytesMut::with_capacity(self.encoded_len());
         put_intervals(&mut out, self);
         out.freeze()
+    }
+
+    /// The length of [`IntervalSet::encode`]'s result, in bytes.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        let mut len = varint_len(self.len() as u64);
+        let mut previous = 0;
+        for (first, last) in self.iter() {
+            len += varint_len(first - previous) + varint_len(last - first);
+            previous = last;
+        }
+        len
     }
 
     /// Decodes intervals.
@@ -262,9 +276,19 @@ impl DotSet {
     /// Encodes the set.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(2 + self.actors() * 24);
+        let mut out = BytesMut::with_capacity(self.encoded_len());
         put_dots(&mut out, self);
         out.freeze()
+    }
+
+    /// The length of [`DotSet::encode`]'s result, in bytes.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        let actor_bytes: usize = self
+            .iter()
+            .map(|(_, intervals)| size_of::<Actor>() + intervals.encoded_len())
+            .sum();
+        varint_len(self.actors() as u64) + actor_bytes
     }
 
     /// Decodes a set.
@@ -284,12 +308,15 @@ impl DotSet {
 /// Appends a number in unsigned LEB128, as [`Reader::varint`] reads it.
 #[inline]
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
-    // `put_u8` is not inlined, and calls `memcpy` for each byte.
     while value >= 0x80 {
-        out.extend_from_slice(&[value as u8 | 0x80]);
+        out.put_u8(value as u8 | 0x80);
         value >>= 7;
     }
-    out.extend_from_slice(&[value as u8]);
+    out.put_u8(value as u8);
+}
+
+fn varint_len(value: u64) -> usize {
+    value.max(1).ilog2() as usize / 7 + 1
 }
 
 pub(crate) fn put_actor(out: &mut BytesMut, actor: Actor) {
@@ -377,7 +404,8 @@ fn put_intervals(out: &mut BytesMut, intervals: &IntervalSet) {
     }
 }
 
-fn put_dots(out: &mut BytesMut, dots: &DotSet) {
+/// Appends a set, as [`DotSet::encode`] encodes it and [`Reader::dots`] reads it.
+pub fn put_dots(out: &mut BytesMut, dots: &DotSet) {
     put_varint(out, dots.actors() as u64);
     for (actor, intervals) in dots.iter() {
         put_actor(out, actor);
@@ -506,7 +534,7 @@ impl<'a> Reader<'a> {
         Ok(self.byte()? & !(SELF_CONTAINED | WRITE_TIMES))
     }
 
-    fn headers(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
+    fn headers(&mut self) -> Result<SiblingHeaders, DecodeError> {
         let has_write_times = self.rest.first().is_some_and(|b| b & WRITE_TIMES != 0);
         let format = self.format()?;
         let has_expiries = matches!(format, WITH_EXPIRIES | MANY_WITH_EXPIRIES);
@@ -545,12 +573,9 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn read_plain_headers(
-        &mut self,
-        has_expiries: bool,
-    ) -> Result<Vec<SiblingHeader>, DecodeError> {
+    fn read_plain_headers(&mut self, has_expiries: bool) -> Result<SiblingHeaders, DecodeError> {
         let count = self.count(19)?;
-        let mut headers: Vec<SiblingHeader> = Vec::with_capacity(count);
+        let mut headers = SiblingHeaders::with_capacity(count);
         for _ in 0..count {
             let range = self.range()?;
             if headers
@@ -616,9 +641,9 @@ impl<'a> Reader<'a> {
     fn read_run_length_headers(
         &mut self,
         has_expiries: bool,
-    ) -> Result<Vec<SiblingHeader>, DecodeError> {
+    ) -> Result<SiblingHeaders, DecodeError> {
         let total = self.count(3)?;
-        let mut headers: Vec<SiblingHeader> = Vec::with_capacity(total);
+        let mut headers = SiblingHeaders::with_capacity(total);
         let mut time = ExpiryTime::default();
         while headers.len() < total {
             let actor = self.actor()?;

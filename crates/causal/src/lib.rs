@@ -53,7 +53,7 @@ pub use digest::Digest;
 pub use dot::{Actor, Dot, DotRange};
 pub use dot_cache::DotCache;
 pub use dots::{DotSet, IntervalSet};
-pub use encoding::{DecodeError, Reader, put_expiry_time, put_varint};
+pub use encoding::{DecodeError, Reader, put_dots, put_expiry_time, put_varint};
 pub use expiry::{Expiry, ExpiryTime};
 pub use pages::{PAGE_BYTES_MAX, PageId, PagedDotSet};
 pub use record::{MergeOutcome, NO_DATA, Record, RecordDiff, Sibling};

@@ -153,14 +153,10 @@ impl Record {
     /// Builds a record from its parts. Siblings that `tombstones` removes are dropped. If two
     /// siblings have the same dot, the one with the greater payload wins.
     #[must_use]
-    pub fn from_parts(live: Vec<Sibling>, tombstones: DotSet) -> Self {
-        let mut record = Record {
-            live: Vec::with_capacity(live.len()),
-            tombstones,
-            is_self_contained: false,
-        };
-        record.merge_siblings(live, &mut MergeOutcome::default());
-        record
+    pub fn from_parts(mut live: Vec<Sibling>, tombstones: DotSet) -> Self {
+        live.retain(|s| !tombstones.contains(s.range.dot));
+        sort_and_merge_duplicates(&mut live);
+        Record::from_sorted(live, tombstones)
     }
 
     /// Builds a record from siblings that are sorted by dot and not covered by `tombstones`.
@@ -510,14 +506,7 @@ impl Record {
                 self.live[index..=end].rotate_right(1);
             }
         } else {
-            self.live.sort_by_key(|s| s.range.dot);
-            self.live.dedup_by(|later, first| {
-                let is_same = later.range.dot == first.range.dot;
-                if is_same {
-                    first.merge(later);
-                }
-                is_same
-            });
+            sort_and_merge_duplicates(&mut self.live);
         }
     }
 
@@ -601,6 +590,18 @@ impl Record {
         }
         repair
     }
+}
+
+/// Sorts siblings by dot, and merges those with the same dot.
+fn sort_and_merge_duplicates(live: &mut Vec<Sibling>) {
+    live.sort_by_key(|s| s.range.dot);
+    live.dedup_by(|later, first| {
+        let is_same = later.range.dot == first.range.dot;
+        if is_same {
+            first.merge(later);
+        }
+        is_same
+    });
 }
 
 /// Returns the index of a dot among sorted siblings. Checks the index `next` before falling back to

@@ -565,6 +565,7 @@ proptest! {
         let bytes = record.encode();
         prop_assert_eq!(&Record::decode(&bytes).unwrap(), &record);
         prop_assert_eq!(Record::decode_digest(&bytes, 0).unwrap(), record.digest());
+        prop_assert_eq!(record.tombstones().encoded_len(), record.tombstones().encode().len());
     }
 
     #[test]

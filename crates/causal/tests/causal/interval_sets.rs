@@ -85,6 +85,7 @@ proptest! {
         let (b, _) = both(base, &shuffled);
         prop_assert_eq!(&a, &b);
         prop_assert_eq!(a.encode(), b.encode());
+        prop_assert_eq!(a.encoded_len(), a.encode().len());
         prop_assert_eq!(IntervalSet::decode(&a.encode()).unwrap(), a);
     }
 

@@ -1,7 +1,7 @@
 //! Causal contexts for observed-remove semantics: a write removes exactly what its client has read.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling};
+use bytes::{Bytes, BytesMut};
+use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling, put_dots};
 
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::TotalVersions;
@@ -83,7 +83,7 @@ impl CausalContext {
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
-        out.put_slice(&self.dots.encode());
+        put_dots(out, &self.dots);
         self.sums.put(out);
         self.latest.put(out);
     }

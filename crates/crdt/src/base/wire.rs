@@ -3,9 +3,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, Reader, put_varint};
 
+/// The initial capacity for an encoding of unknown size. Most contexts and items fit into it.
+pub(crate) const SMALL_ENCODING_BYTES: usize = 64;
+
 /// Encodes a format version byte, followed by the output of `put`.
 pub(crate) fn encode_versioned(format: u8, put: impl FnOnce(&mut BytesMut)) -> Bytes {
-    let mut out = BytesMut::new();
+    let mut out = BytesMut::with_capacity(SMALL_ENCODING_BYTES);
     out.put_u8(format);
     put(&mut out);
     out.freeze()

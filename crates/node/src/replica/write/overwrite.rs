@@ -56,7 +56,7 @@ impl<W> Replica<W> {
         let bytes_max = (value.payload.len() / VALUE_RATIO_MIN)
             .min(BESIDE_LARGE_VALUE_BYTES_MAX)
             .max(self.carried_tombstone_bytes_max);
-        let is_small = tombstones.encode().len() <= bytes_max;
+        let is_small = tombstones.encoded_len() <= bytes_max;
         is_small
             .then(|| Record::from_parts(change.live().to_vec(), tombstones).into_self_contained())
     }
