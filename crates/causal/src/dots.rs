@@ -27,12 +27,11 @@ pub struct IntervalSet {
 }
 
 impl IntervalSet {
-    /// Creates a set from intervals that are in ascending order and do not touch.
-    pub(crate) fn from_sorted(intervals: Vec<(u64, u64)>) -> Self {
-        debug_assert!(intervals.is_sorted_by(|a, b| a.1 + 1 < b.0));
-        IntervalSet {
-            intervals: intervals.into(),
-        }
+    /// Appends intervals that are in ascending order, and touch neither each other nor the set.
+    pub(crate) fn append_sorted(&mut self, intervals: impl Iterator<Item = (u64, u64)>) {
+        let known = self.len();
+        self.intervals.extend(intervals);
+        debug_assert!(self.intervals[known.saturating_sub(1)..].is_sorted_by(|a, b| a.1 + 1 < b.0));
     }
 
     /// Whether `counter` is in the set.

@@ -78,15 +78,11 @@ impl PagedDotSet {
         }
         let pages = self.actors.entry(actor).or_default();
         let start = page_start_for(pages, first);
-        // An interval takes at least two bytes of a page.
-        let mut intervals = Vec::with_capacity(PAGE_BYTES_MAX / 2 + 1);
-        let touched = start..=last.saturating_add(1);
-        while let Some((&page_start, page)) = pages.range(touched.clone()).next() {
-            intervals.extend(decode_intervals(page));
-            pages.remove(&page_start);
+        let mut joined = IntervalSet::default();
+        for (page_start, page) in pages.extract_if(start..=last.saturating_add(1), |_, _| true) {
+            joined.append_sorted(decode_intervals(&page));
             self.changed.insert((actor, page_start));
         }
-        let mut joined = IntervalSet::from_sorted(intervals);
         joined.insert(first, last);
         self.store_or_split_page((actor, start), &joined);
         true
@@ -118,14 +114,13 @@ impl PagedDotSet {
     /// Stores these intervals as one page, or splits them recursively if they do not fit.
     fn store_or_split_page(&mut self, id: PageId, intervals: &IntervalSet) {
         let (actor, start) = id;
-        let page = intervals.encode();
-        if page.len() > self.page_bytes_max && intervals.len() > 1 {
+        if intervals.encoded_len() > self.page_bytes_max && intervals.len() > 1 {
             let (left, middle, right) = intervals.split_in_half();
             self.store_or_split_page((actor, start), &left);
             return self.store_or_split_page((actor, middle), &right);
         }
         let pages = self.actors.entry(actor).or_default();
-        pages.insert(start, page[..].into());
+        pages.insert(start, Vec::from(intervals.encode()).into_boxed_slice());
         self.changed.insert((actor, start));
     }
 
@@ -210,22 +205,43 @@ impl DotView for PagedDotSet {
         let (first, last) = intervals.find(|(_, last)| *last >= from)?;
         Some((first.max(from), last))
     }
+
+    /// Reads a single page, because no interval spans two.
+    fn covers_interval(&self, actor: Actor, first: u64, last: u64) -> bool {
+        let pages = self.actors.get(&actor);
+        let Some((_, page)) = pages.and_then(|pages| page_for(pages, first)) else {
+            return false;
+        };
+        decode_intervals(page)
+            .find(|(_, to)| *to >= first)
+            .is_some_and(|(from, to)| from <= first && to >= last)
+    }
+}
+
+/// Returns the page to which `counter` belongs, with its start. `None` if all pages start later.
+fn page_for(pages: &Pages, counter: u64) -> Option<(u64, &[u8])> {
+    // Recent dots are in the last page, which takes no search.
+    let (start, page) = pages
+        .last_key_value()
+        .filter(|(start, _)| **start <= counter)
+        .or_else(|| pages.range(..=counter).next_back())?;
+    Some((*start, page))
 }
 
 /// Returns the start of the page that contains `counter`.
 fn page_start_for(pages: &Pages, counter: u64) -> u64 {
-    let page = pages.range(..=counter).next_back();
-    page.map_or(0, |(start, _)| *start)
+    page_for(pages, counter).map_or(0, |(start, _)| start)
 }
 
 /// Reads the intervals of a valid page, without allocating memory.
 fn decode_intervals(page: &[u8]) -> impl Iterator<Item = (u64, u64)> + '_ {
     let mut reader = Reader::new(page);
-    let _count = reader.varint();
+    let mut read_number = move || reader.varint().expect("pages are validated when loaded");
+    let count = read_number() as usize;
     let mut last = 0;
-    std::iter::from_fn(move || {
-        let first = last + reader.varint().ok()?;
-        last = first + reader.varint().ok()?;
-        Some((first, last))
+    (0..count).map(move |_| {
+        let first = last + read_number();
+        last = first + read_number();
+        (first, last)
     })
 }

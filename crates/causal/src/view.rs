@@ -76,6 +76,10 @@ impl<A: DotView, B: DotView> DotView for Union<A, B> {
             .chain(self.1.next_interval(actor, from));
         both.min_by_key(|(first, last)| (*first, Reverse(*last)))
     }
+
+    fn contains(&self, dot: Dot) -> bool {
+        self.0.contains(dot) || self.1.contains(dot)
+    }
 }
 
 impl DotView for DotSet {
@@ -89,10 +93,18 @@ impl<T: DotView> DotView for Option<T> {
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
         self.as_ref()?.next_interval(actor, from)
     }
+
+    fn contains(&self, dot: Dot) -> bool {
+        self.as_ref().is_some_and(|dots| dots.contains(dot))
+    }
 }
 
 impl<T: DotView + ?Sized> DotView for &T {
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
         (**self).next_interval(actor, from)
+    }
+
+    fn contains(&self, dot: Dot) -> bool {
+        (**self).contains(dot)
     }
 }

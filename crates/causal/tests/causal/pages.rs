@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorate_causal::{Actor, DotSet, DotView, PageId, PagedDotSet, Union};
+use quorate_causal::{Actor, Dot, DotSet, DotView, PageId, PagedDotSet, Union};
 
 type Interval = (u128, u64, u64);
 
@@ -104,6 +104,8 @@ proptest! {
         for (actor, first, last) in asked.iter().copied() {
             let covers = model.covers_interval(Actor(actor), first, last);
             prop_assert_eq!(union.covers_interval(Actor(actor), first, last), covers);
+            let dot = Dot { actor: Actor(actor), counter: last };
+            prop_assert_eq!(union.contains(dot), model.contains(dot));
         }
         let asked = set_of(&asked);
         prop_assert_eq!(union.intersect_with(&asked), model.intersection(&asked));
