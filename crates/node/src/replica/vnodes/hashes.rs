@@ -210,7 +210,7 @@ impl Vnodes {
         id: VnodeId,
         units: usize,
     ) -> Result<bool, StorageError> {
-        let state = &mut self.by_id.entry(id).or_default().hashes;
+        let state = &mut self.by_id.get_or_insert(id).hashes;
         if !state.needs_loading(units) {
             return Ok(false);
         }

@@ -7,12 +7,13 @@ mod actors;
 mod completeness;
 pub(crate) mod dots;
 pub(crate) mod hashes;
+mod map;
 pub(crate) mod residual;
 mod scrub;
 pub(crate) mod sizes;
 mod vnode;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use quorate_causal::{DotSet, PagedDotSet};
 use quorate_protocol::{Rejection, VnodeId};
@@ -23,12 +24,13 @@ use crate::replica::disk::Disk;
 use crate::replica::rows::{meta, unreadable};
 use crate::replica::vnodes::dots::VnodeDots;
 use crate::replica::vnodes::dots::generator::DotGenerator;
+use crate::replica::vnodes::map::VnodeMap;
 use crate::replica::vnodes::vnode::{DotsLoadState, Vnode};
 
 /// The vnodes of this node.
 pub(crate) struct Vnodes {
     /// All vnodes with any state in memory.
-    by_id: BTreeMap<VnodeId, Vnode>,
+    by_id: VnodeMap,
     /// The vnodes with a corrupt clock whose rebuild has not begun.
     awaiting_rebuild: BTreeSet<VnodeId>,
     member_state: MemberState,
@@ -46,7 +48,7 @@ impl Vnodes {
         clock_page_bytes: usize,
     ) -> Result<Self, StorageError> {
         let mut vnodes = Vnodes {
-            by_id: BTreeMap::new(),
+            by_id: VnodeMap::default(),
             awaiting_rebuild: BTreeSet::new(),
             member_state: MemberState::default(),
             clock_page_bytes,
@@ -61,7 +63,7 @@ impl Vnodes {
 
     /// Returns a vnode's in-memory state, creating it if needed. Does not load its dots.
     fn state(&mut self, id: VnodeId) -> &mut Vnode {
-        self.by_id.entry(id).or_default()
+        self.by_id.get_or_insert(id)
     }
 
     /// Removes a vnode from memory.
@@ -100,7 +102,7 @@ impl Vnodes {
         storage: &dyn Storage,
         id: VnodeId,
     ) -> Result<&mut VnodeDots, Rejection> {
-        let vnode = self.by_id.entry(id).or_default();
+        let vnode = self.by_id.get_or_insert(id);
         if let DotsLoadState::Unused = vnode.dots {
             vnode.dots = match VnodeDots::load(storage, id) {
                 Ok(dots) => DotsLoadState::loaded(dots, self.clock_page_bytes),

@@ -103,7 +103,7 @@ impl Vnodes {
     ) -> Result<(), StorageError> {
         let vnodes = &mut self.by_id;
         let visited = residual::visit(storage, &residual::all(), |(id, ..), dots| {
-            vnodes.entry(id).or_default().residual.add(&dots, true);
+            vnodes.get_or_insert(id).residual.add(&dots, true);
             ControlFlow::Continue(())
         });
         visited.map(drop)
