@@ -74,7 +74,9 @@ impl DotCache {
 
     /// Sets the last dot of a key only if the key is cached.
     pub fn update(&mut self, key: &[u8], dot: Dot) {
-        if let Some(counter) = self.counters.get_mut(&hash(key, dot)) {
+        if !self.counters.is_empty()
+            && let Some(counter) = self.counters.get_mut(&hash(key, dot))
+        {
             *counter = dot.counter;
         }
     }

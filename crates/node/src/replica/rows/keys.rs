@@ -38,7 +38,7 @@ const ADOPTED: u8 = b'a';
 /// The key of the row for a page of dots.
 pub(super) fn dots_page(vnode: VnodeId, kind: DotKind, page: PageId) -> Vec<u8> {
     let (actor, start) = page;
-    let mut out = vnode_prefix(vnode);
+    let mut out = vnode_prefix_with_room(vnode, 16 + 1 + 8);
     out.extend_from_slice(&actor.0.to_be_bytes());
     out.push(match kind {
         DotKind::Clock => CLOCK,
@@ -51,7 +51,13 @@ pub(super) fn dots_page(vnode: VnodeId, kind: DotKind, page: PageId) -> Vec<u8> 
 /// The key prefix of a vnode's dot clock, Merkle tree and tombstone index. Record keys differ,
 /// because they omit the keyspace (see `record`).
 pub(super) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
-    let mut out = Vec::with_capacity(2 + 8 + 16);
+    vnode_prefix_with_room(vnode, 0)
+}
+
+/// Like [`vnode_prefix`], with capacity for exactly `rest_bytes` more. A full vector becomes
+/// `Bytes` without another allocation.
+fn vnode_prefix_with_room(vnode: VnodeId, rest_bytes: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(VNODE_BYTES + rest_bytes);
     out.extend_from_slice(&vnode.partition.0.to_be_bytes());
     out.extend_from_slice(&vnode.keyspace.0.to_be_bytes());
     out
@@ -72,7 +78,8 @@ pub(super) fn parse_dots_page(key: &[u8]) -> Option<(DotKind, PageId)> {
 /// The key of a record's Merkle leaf. It is ordered by the leaf's position, so that a range of
 /// positions is contiguous.
 pub(super) fn leaf(KeyRef { vnode, bucket, key }: KeyRef<'_>, position: u64) -> Vec<u8> {
-    let mut out = leaves_from(vnode, position);
+    let mut out = vnode_prefix_with_room(vnode, 8 + 16 + key.len());
+    out.extend_from_slice(&position.to_be_bytes());
     out.extend_from_slice(&bucket.0);
     out.extend_from_slice(key);
     out
@@ -81,7 +88,7 @@ pub(super) fn leaf(KeyRef { vnode, bucket, key }: KeyRef<'_>, position: u64) -> 
 /// A lower bound for the keys of all leaves from this position on. It is greater than the keys of
 /// all earlier leaves.
 fn leaves_from(vnode: VnodeId, position: u64) -> Vec<u8> {
-    let mut out = vnode_prefix(vnode);
+    let mut out = vnode_prefix_with_room(vnode, 8);
     out.extend_from_slice(&position.to_be_bytes());
     out
 }
@@ -107,7 +114,7 @@ pub(super) fn parse_leaf(leaf: &[u8]) -> Option<(KeyRef<'_>, u64)> {
 /// The key of a record's tombstone index row. The row contains a GC mark (see `gc::tombstone_gc`),
 /// or is empty.
 pub(super) fn tombstones(KeyRef { vnode, bucket, key }: KeyRef<'_>) -> Vec<u8> {
-    let mut out = vnode_prefix(vnode);
+    let mut out = vnode_prefix_with_room(vnode, 16 + key.len());
     out.extend_from_slice(&bucket.0);
     out.extend_from_slice(key);
     out

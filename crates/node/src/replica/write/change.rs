@@ -320,7 +320,6 @@ impl<W> Replica<W> {
         // Write no deletion marker for an absent key while the disk is full. A full disk still
         // accepts such markers, so clients could use them to fill its reserve.
         let marks_absent = plan.has_several_regions && !self.disk.is_full();
-        let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
         let dots = self
             .vnodes
             .dots_mut(write.vnode)
@@ -368,6 +367,7 @@ impl<W> Replica<W> {
             // Extend only the write's first dot to a range. Each later dot directly follows another
             // dot of the same key.
             if last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
+                let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
                 self.records.dot_cache_mut().range(&row, dot)
             } else {
                 DotRange::single(dot)
