@@ -79,7 +79,7 @@ impl Records {
             *self.non_expiring.entry(key_ref.bucket).or_default() += growth;
         }
         if after.digest().is_some() && !self.empty_ranges.is_empty() {
-            self.empty_ranges.remove(&key_ref.row());
+            self.empty_ranges.remove(&stored.row);
         }
         // Notify listeners if the live values have changed or the record has gained its first
         // tombstone. A tombstone affects reads even if this replica never had the deleted value.

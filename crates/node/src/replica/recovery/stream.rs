@@ -6,6 +6,7 @@ use quorate_protocol::{KeyRecord, Rejection, VnodeId};
 use quorate_storage::DurabilityLevel;
 
 use crate::replica::Replica;
+use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::{KeyRef, meta, records};
 use crate::replica::txn::RecordTxn;
 use crate::replica::write::merge::{MergeResult, MergeSource};
@@ -34,7 +35,12 @@ impl<W> Replica<W> {
                 let result = if merged < absent {
                     self.merge_into_absent(key_ref, &incoming, &mut txn)
                 } else {
-                    self.load_and_merge(key_ref, &incoming, MergeSource::Replica, &mut txn)
+                    self.load_and_merge(
+                        Leaf::for_key(key_ref),
+                        &incoming,
+                        MergeSource::Replica,
+                        &mut txn,
+                    )
                 };
                 match result {
                     Ok(_) | Err(Rejection::Corrupt(_)) => {}
@@ -86,7 +92,7 @@ impl<W> Replica<W> {
                 .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
         let empty = Record::new().into();
         self.merge_record(
-            key_ref,
+            Leaf::for_key(key_ref),
             empty,
             &removed,
             incoming,

@@ -288,6 +288,8 @@ pub(crate) struct RecordUpdate<'a> {
 #[must_use]
 pub(crate) struct PutResult<'a> {
     pub(crate) shape: RecordIndexInfo,
+    /// The record's storage key.
+    pub(crate) row: Bytes,
     /// The encoded head row, if the record is large.
     pub(crate) head: Option<Bytes>,
     /// The leaf, if its digest has changed.
@@ -307,12 +309,13 @@ pub(crate) struct PutResult<'a> {
 pub(crate) fn put<'a>(
     _token: TxnToken,
     storage: &dyn Storage,
-    key_ref: KeyRef<'a>,
+    leaf: Leaf<'a>,
     update: RecordUpdate<'_>,
     thresholds: RowThresholds,
     batch: &mut Batch,
 ) -> PutResult<'a> {
-    let row = keys::record(key_ref);
+    let key_ref = leaf.at;
+    let row = Bytes::from(keys::record(key_ref));
     let before = update.before;
     let record = update.record;
     let after = match update.incremental {
@@ -331,17 +334,16 @@ pub(crate) fn put<'a>(
         .filter(|expiry| before.expiries.binary_search(expiry).is_err())
         .collect();
     expiry_index::put(key_ref, &new_expiries, batch);
-    let head = put_record_rows(row, update, thresholds.snapshot_items_min, batch);
-    let leaf = (before.digest != after.digest).then(|| Leaf::for_key(key_ref));
-    if leaf.is_some() || before.allows_header || after.allows_header {
+    let head = put_record_rows(row.clone(), update, thresholds.snapshot_items_min, batch);
+    let has_new_digest = before.digest != after.digest;
+    if has_new_digest || before.allows_header || after.allows_header {
         let has_header =
             after.allows_header && value_bytes(record) >= thresholds.header_value_bytes_min;
-        let leaf = leaf.unwrap_or_else(|| Leaf::for_key(key_ref));
         leaves::put_with_header(leaf, after.digest, has_header.then_some(record), batch);
     } else if before.digest.is_none() && !before.needs_purge {
         // Delete any header in the leaf. If the disk lost the previous record, its header may
         // remain, and would lack the new tombstones.
-        leaves::delete_header(storage, Leaf::for_key(key_ref), batch);
+        leaves::delete_header(storage, leaf, batch);
     }
     let mut is_indexed = after.needs_purge;
     if before.needs_purge != after.needs_purge {
@@ -356,8 +358,9 @@ pub(crate) fn put<'a>(
     }
     PutResult {
         shape: after,
+        row,
         head,
-        leaf,
+        leaf: has_new_digest.then_some(leaf),
         new_expiries,
         is_indexed,
     }
@@ -365,7 +368,7 @@ pub(crate) fn put<'a>(
 
 /// Stores the record itself, in one row or two. Returns the encoded head row, if it has one.
 fn put_record_rows(
-    row: Vec<u8>,
+    row: Bytes,
     update: RecordUpdate<'_>,
     snapshot_items_min: usize,
     batch: &mut Batch,

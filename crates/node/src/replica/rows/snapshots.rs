@@ -60,7 +60,7 @@ impl Head<'_> {
     }
 
     /// Adds the head row to a batch, and returns its encoding.
-    fn put(&self, row: Vec<u8>, batch: &mut Batch) -> Bytes {
+    fn put(&self, row: Bytes, batch: &mut Batch) -> Bytes {
         let encoded = self.encode();
         batch.put(Family::Records, row, encoded.clone());
         encoded
@@ -134,7 +134,7 @@ pub(crate) fn total_bytes(stored: &[u8]) -> usize {
 }
 
 /// Stores a record as a new snapshot with an empty delta. Returns the encoded head row.
-pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> Bytes {
+pub(super) fn put_snapshot(row: Bytes, record: &Record, batch: &mut Batch) -> Bytes {
     let snapshot = record.encode();
     let checksum: Checksum = *blake3::hash(&snapshot)
         .as_bytes()
@@ -163,7 +163,7 @@ pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> 
 /// changes of *d* bytes to a record of *s* bytes, a write then commits √(2·*s*·*d*) bytes on
 /// average. Removed payloads count twice, so that at most half of a snapshot is garbage.
 pub(super) fn put_delta(
-    row: Vec<u8>,
+    row: Bytes,
     previous: &[u8],
     diff: &RecordDiff,
     record: &Record,

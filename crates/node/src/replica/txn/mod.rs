@@ -30,6 +30,7 @@ use quorate_causal::{Record, RecordDiff};
 use quorate_crdt::is_removal;
 use quorate_protocol::{Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
+use smallvec::SmallVec;
 
 use crate::replica::disk::Disk;
 use crate::replica::disk::commits::CommitBarrier;
@@ -37,6 +38,7 @@ use crate::replica::head::Head;
 use crate::replica::records::Records;
 use crate::replica::records::cache::LargeRecordState;
 use crate::replica::rows::KeyRef;
+use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::records::{
     self as record_rows, PutResult, RecordIndexInfo, RecordUpdate,
 };
@@ -63,7 +65,7 @@ pub(super) struct RecordTxn {
     /// The vnode whose dot clock the transaction may change.
     vnode: Option<VnodeId>,
     /// The rows of the records in `batch`.
-    rows: Vec<Bytes>,
+    rows: SmallVec<[Bytes; 1]>,
 }
 
 impl RecordTxn {
@@ -72,7 +74,7 @@ impl RecordTxn {
         RecordTxn {
             vnode: Some(vnode),
             batch: Batch::new(),
-            rows: Vec::new(),
+            rows: SmallVec::new(),
         }
     }
 
@@ -94,17 +96,26 @@ impl RecordTxn {
         before: &RecordIndexInfo,
         record: &Record,
     ) {
-        if !cx.records.cache().is_empty() {
-            cx.records.cache_mut().take(&key_ref.row());
-        }
+        self.put_at_leaf(cx, Leaf::for_key(key_ref), before, record);
+    }
+
+    /// Like [`RecordTxn::put`], if the key's position is already hashed.
+    pub(super) fn put_at_leaf<W>(
+        &mut self,
+        cx: &mut TxnContext<'_, W>,
+        leaf: Leaf<'_>,
+        before: &RecordIndexInfo,
+        record: &Record,
+    ) {
         let update = RecordUpdate {
             before,
             record,
             incremental: None,
         };
-        let stored = self.store(cx, key_ref, update);
+        let stored = self.store(cx, leaf, update);
+        cx.records.cache_mut().take(&stored.row);
         cx.records
-            .track_counter_size(key_ref, &stored.shape, Some(record));
+            .track_counter_size(leaf.at, &stored.shape, Some(record));
     }
 
     /// Like [`RecordTxn::put`], after a merge has applied `diff` to a large record. Returns its new
@@ -112,7 +123,7 @@ impl RecordTxn {
     pub(super) fn put_incremental<W>(
         &mut self,
         cx: &mut TxnContext<'_, W>,
-        key_ref: KeyRef<'_>,
+        leaf: Leaf<'_>,
         mut large: Box<LargeRecordState>,
         record: &mut Record,
         diff: &RecordDiff,
@@ -122,7 +133,7 @@ impl RecordTxn {
             record,
             incremental: Some((&large.head, diff)),
         };
-        let stored = self.store(cx, key_ref, update);
+        let stored = self.store(cx, leaf, update);
         // Search for duplicates only if the merge has visited all items anyway, because it loaded
         // the record or wrote a snapshot. Also search after a removal, which frees their budget.
         let has_delta = stored
@@ -133,7 +144,7 @@ impl RecordTxn {
         let has_removal = diff.delta.live().iter().any(|s| is_removal(&s.payload));
         let may_search = large.merged_ms == 0 || !has_delta || has_removal;
         cx.records
-            .track_counter_size(key_ref, &stored.shape, may_search.then_some(record));
+            .track_counter_size(leaf.at, &stored.shape, may_search.then_some(record));
         large.head = stored.head?;
         large.info = stored.shape;
         large.merged_ms = cx.now_ms;
@@ -165,26 +176,26 @@ impl RecordTxn {
     fn store<'a, W>(
         &mut self,
         cx: &mut TxnContext<'_, W>,
-        key_ref: KeyRef<'a>,
+        leaf: Leaf<'a>,
         update: RecordUpdate<'_>,
     ) -> PutResult<'a> {
-        debug_assert!(self.vnode.is_none_or(|vnode| vnode == key_ref.vnode));
+        debug_assert!(self.vnode.is_none_or(|vnode| vnode == leaf.at.vnode));
         let before = update.before;
         let thresholds = cx.records.thresholds();
         let stored = record_rows::put(
             TxnToken(()),
             cx.disk.storage(),
-            key_ref,
+            leaf,
             update,
             thresholds,
             &mut self.batch,
         );
-        cx.records.on_stored(key_ref, before, &stored);
+        cx.records.on_stored(leaf.at, before, &stored);
         if let Some(leaf) = stored.leaf {
             cx.vnodes
                 .on_values_changed(leaf, before.digest(), stored.shape.digest());
         }
-        self.rows.push(key_ref.row().into());
+        self.rows.push(stored.row.clone());
         stored
     }
 

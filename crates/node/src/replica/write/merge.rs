@@ -15,6 +15,7 @@ use crate::cluster::wall_clock::WallClock;
 use crate::replica::Replica;
 use crate::replica::disk::commits::{CommitBarrier, durability_level};
 use crate::replica::records::cache::LoadedRecord;
+use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, decode};
 use crate::replica::session::live_dots;
@@ -137,21 +138,15 @@ impl<W> Replica<W> {
         let mut rejected = None;
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
             let key_ref = KeyRef::new(merge.vnode, change.bucket, &change.key);
-            let merged = match self.header_for_merge(merge, incoming) {
+            let leaf = Leaf::for_key(key_ref);
+            let merged = match self.header_for_merge(merge, leaf, incoming) {
                 Some(header) => self
                     .vnodes
                     .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)
                     .and_then(|removed| {
-                        self.merge_record(
-                            key_ref,
-                            header.into(),
-                            &removed,
-                            incoming,
-                            source,
-                            &mut txn,
-                        )
+                        self.merge_record(leaf, header.into(), &removed, incoming, source, &mut txn)
                     }),
-                None => self.load_and_merge(key_ref, incoming, source, &mut txn),
+                None => self.load_and_merge(leaf, incoming, source, &mut txn),
             };
             match merged {
                 Ok(merged) if merged.awaits_check => {
@@ -193,10 +188,10 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         theirs: &KeyRecord,
     ) -> Result<Record, Rejection> {
-        let key_ref = KeyRef::new(vnode, theirs.bucket, &theirs.key);
+        let leaf = Leaf::for_key(KeyRef::new(vnode, theirs.bucket, &theirs.key));
         let incoming = decode(&theirs.record)?;
         let mut unused = RecordTxn::new(vnode);
-        let merged = self.load_and_merge(key_ref, &incoming, MergeSource::DryRun, &mut unused)?;
+        let merged = self.load_and_merge(leaf, &incoming, MergeSource::DryRun, &mut unused)?;
         Ok(Arc::unwrap_or_clone(merged.record))
     }
 
@@ -215,8 +210,9 @@ impl<W> Replica<W> {
         let removed =
             self.vnodes
                 .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
+        let leaf = Leaf::for_key(key_ref);
         let merged =
-            self.merge_record(key_ref, record.into(), &removed, incoming, source, &mut txn)?;
+            self.merge_record(leaf, record.into(), &removed, incoming, source, &mut txn)?;
         txn.commit(&mut self.txn_context(), source.durability());
         Ok(Arc::unwrap_or_clone(merged.record))
     }
@@ -224,11 +220,12 @@ impl<W> Replica<W> {
     /// Merges an incoming record into the stored one, and adds the result to `txn`.
     pub(in crate::replica) fn load_and_merge(
         &mut self,
-        key_ref: KeyRef<'_>,
+        leaf: Leaf<'_>,
         incoming: &Record,
         source: MergeSource,
         txn: &mut RecordTxn,
     ) -> Result<MergeResult, Rejection> {
+        let key_ref = leaf.at;
         let record = if source.is_write() {
             self.take_record(key_ref)?
         } else {
@@ -238,20 +235,21 @@ impl<W> Replica<W> {
         let removed =
             self.vnodes
                 .dots_with_residual_tombstones(self.disk.storage(), key_ref, incoming)?;
-        self.merge_record(key_ref, record, &removed, incoming, source, txn)
+        self.merge_record(leaf, record, &removed, incoming, source, txn)
     }
 
     /// Merges an incoming record into one that was just loaded, and adds the result to `txn`.
     /// `already_removed` is the result of `Vnodes::dots_with_residual_tombstones`.
     pub(in crate::replica) fn merge_record(
         &mut self,
-        key_ref: KeyRef<'_>,
+        leaf: Leaf<'_>,
         loaded: LoadedRecord,
         already_removed: &DotSet,
         incoming: &Record,
         source: MergeSource,
         txn: &mut RecordTxn,
     ) -> Result<MergeResult, Rejection> {
+        let key_ref = leaf.at;
         let id = key_ref.vnode;
         let bucket = key_ref.bucket;
         let key = key_ref.key;
@@ -352,8 +350,8 @@ impl<W> Replica<W> {
         if changed {
             let cx = &mut self.txn_context();
             match large.take() {
-                Some(state) => large = txn.put_incremental(cx, key_ref, state, record, &diff),
-                None => txn.put(cx, key_ref, &before, record),
+                Some(state) => large = txn.put_incremental(cx, leaf, state, record, &diff),
+                None => txn.put_at_leaf(cx, leaf, &before, record),
             }
         }
         let dots = self.vnodes.dots_mut(id).expect("they were just loaded");

@@ -15,16 +15,21 @@ use quorate_causal::{Dot, Record};
 use quorate_crdt::{CausalContext, Change, Omission, SyncState, ValueSemantics};
 use quorate_protocol::{BucketId, Condition, Rejection, VnodeId};
 use quorate_ring::NodeId;
+use smallvec::SmallVec;
 
 use crate::replica::Replica;
 use crate::replica::disk::commits::CommitBarrier;
 use crate::replica::records::cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
+use crate::replica::rows::leaves::Leaf;
 use crate::replica::session::Session;
 use crate::replica::txn::RecordTxn;
 use crate::replica::units::BatchSize;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::merge::MergeSource;
+
+/// One element for each key of a write, which usually has a single key.
+type PerKey<T> = SmallVec<[T; 1]>;
 
 /// The role in which a node writes to a vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -157,31 +162,42 @@ impl<W> Replica<W> {
         write: &VnodeWrite,
     ) -> Result<(CommitBarrier, Vec<WriteResult>), LocalWriteError> {
         self.disk.check_backlog()?;
-        let (records, key_changes) = self.load_and_compute_changes(write)?;
+        let leaves: PerKey<Leaf<'_>> = write
+            .keys
+            .iter()
+            .map(|key| Leaf::for_key(KeyRef::new(write.vnode, key.bucket, &key.key)))
+            .collect();
+        let (records, key_changes) = self.load_and_compute_changes(write, &leaves)?;
         let source = MergeSource::Write {
             durable: write.durable,
         };
         // Read everything before the first key is changed, because a read may fail.
-        let mut loaded = Vec::with_capacity(key_changes.len());
-        for ((key, change), record) in write.keys.iter().zip(&key_changes).zip(records) {
-            let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
-            loaded.push((
-                record,
-                self.vnodes.dots_with_residual_tombstones(
-                    self.disk.storage(),
-                    key_ref,
-                    &change.record,
-                )?,
-            ));
+        let mut removed = PerKey::new();
+        for (leaf, change) in leaves.iter().zip(&key_changes) {
+            removed.push(self.vnodes.dots_with_residual_tombstones(
+                self.disk.storage(),
+                leaf.at,
+                &change.record,
+            )?);
         }
         // No merge below is rejected, because `compute_changes` has checked the disk space.
         let mut txn = RecordTxn::new(write.vnode);
         let mut written = Vec::with_capacity(key_changes.len());
-        for ((key, change), (record, removed)) in write.keys.iter().zip(key_changes).zip(loaded) {
-            let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
-            let merged =
-                self.merge_record(key_ref, record, &removed, &change.record, source, &mut txn)?;
-            written.push(self.build_write_result(write.vnode, key, change, merged.record));
+        for (i, (record, change)) in records.into_iter().zip(key_changes).enumerate() {
+            let merged = self.merge_record(
+                leaves[i],
+                record,
+                &removed[i],
+                &change.record,
+                source,
+                &mut txn,
+            )?;
+            written.push(self.build_write_result(
+                write.vnode,
+                &write.keys[i],
+                change,
+                merged.record,
+            ));
         }
         let barrier = txn.commit(&mut self.txn_context(), source.durability());
         Ok((barrier, written))
@@ -191,9 +207,10 @@ impl<W> Replica<W> {
     fn load_and_compute_changes(
         &mut self,
         write: &VnodeWrite,
+        leaves: &[Leaf<'_>],
     ) -> Result<(Vec<LoadedRecord>, Vec<Change>), LocalWriteError> {
         self.load_vnode(write.vnode)?;
-        if let Some(mut header) = self.header_for_write(write).map(LoadedRecord::from)
+        if let Some(mut header) = self.header_for_write(write, leaves).map(LoadedRecord::from)
             && let Some(change) = self.compute_change_from_header(write, &mut header)
         {
             return Ok((vec![header], vec![change]));

@@ -62,28 +62,33 @@ impl<W> Replica<W> {
     }
 
     /// The header from which a client's write may compute its change. `None` if the write needs the
-    /// record. The vnode must be loaded.
-    pub(super) fn header_for_write(&self, write: &VnodeWrite) -> Option<Record> {
-        let [plan] = &write.keys[..] else {
+    /// record. `leaves` has the leaf of each key. The vnode must be loaded.
+    pub(super) fn header_for_write(
+        &self,
+        write: &VnodeWrite,
+        leaves: &[Leaf<'_>],
+    ) -> Option<Record> {
+        let ([plan], [leaf]) = (&write.keys[..], leaves) else {
             return None;
         };
         if !plan.tries_header || plan.read.is_some() {
             return None;
         }
-        let key_ref = KeyRef::new(write.vnode, plan.bucket, &plan.key);
-        leaves::header(self.storage(), Leaf::for_key(key_ref))
+        leaves::header(self.storage(), *leaf)
     }
 
     /// The header into which another replica's write may be merged. `incoming` is one of its
-    /// changes. `None` if the merge needs the record.
+    /// changes, for the key at `leaf`. `None` if the merge needs the record.
     pub(super) fn header_for_merge(
         &self,
         merge: &MergeRequest,
+        leaf: Leaf<'_>,
         incoming: &Record,
     ) -> Option<Record> {
-        let key_ref = self.overwritten_key(merge, incoming)?;
-        leaves::header(self.storage(), Leaf::for_key(key_ref))
-            .filter(|header| incoming.replaces(header))
+        if !self.is_accepted_overwrite(merge, incoming) {
+            return None;
+        }
+        leaves::header(self.storage(), leaf).filter(|header| incoming.replaces(header))
     }
 
     /// Returns a rule that prefetches only the key's Merkle leaf for a merge, if the record header
@@ -92,28 +97,27 @@ impl<W> Replica<W> {
         &self,
         merge: &MergeRequest,
     ) -> Option<PrefetchSkipRule> {
-        let incoming = Record::decode(&merge.changes.first()?.record).ok()?;
-        self.overwritten_key(merge, &incoming)
-            .map(leaves::header_skip_rule)
+        let change = merge.changes.first()?;
+        let incoming = Record::decode(&change.record).ok()?;
+        let key_ref = KeyRef::new(merge.vnode, change.bucket, &change.key);
+        self.is_accepted_overwrite(merge, &incoming)
+            .then(|| leaves::header_skip_rule(key_ref))
     }
 
-    /// Returns the merge's only key, if `incoming` is an overwrite with a large value that this
+    /// Whether `incoming` is the merge's only change, and an overwrite with a large value that this
     /// vnode will accept in full. A vnode that rejects the new value keeps its old one.
-    fn overwritten_key<'a>(
-        &self,
-        merge: &'a MergeRequest,
-        incoming: &Record,
-    ) -> Option<KeyRef<'a>> {
-        let ([change], None) = (&merge.changes[..], merge.hint_for) else {
-            return None;
-        };
-        let value = sole_value(incoming)?;
-        let seen = self.vnodes.dots(merge.vnode)?.seen();
-        let mut dots = incoming.live().iter().map(|sibling| sibling.range.dot);
-        let is_accepted = value.payload.len() >= self.records.thresholds().header_value_bytes_min
-            && !incoming.tombstones().is_empty()
-            && self.vnodes.peer_seen(merge.vnode).is_none()
-            && dots.all(|dot| !seen.contains(dot));
-        is_accepted.then(|| KeyRef::new(merge.vnode, change.bucket, &change.key))
+    fn is_accepted_overwrite(&self, merge: &MergeRequest, incoming: &Record) -> bool {
+        let bytes_min = self.records.thresholds().header_value_bytes_min;
+        let is_large_overwrite = merge.changes.len() == 1
+            && merge.hint_for.is_none()
+            && sole_value(incoming).is_some_and(|value| value.payload.len() >= bytes_min)
+            && !incoming.tombstones().is_empty();
+        if !is_large_overwrite || self.vnodes.peer_seen(merge.vnode).is_some() {
+            return false;
+        }
+        self.vnodes.dots(merge.vnode).is_some_and(|dots| {
+            let mut values = incoming.live().iter();
+            values.all(|value| !dots.seen().contains(value.range.dot))
+        })
     }
 }
