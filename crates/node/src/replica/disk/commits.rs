@@ -14,9 +14,9 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_protocol::{BucketId, Rejection, ReplicaReply};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableWatermark};
+use twox_hash::XxHash3_128;
 
 use crate::replica::disk::Disk;
 use crate::replica::rows::meta;
@@ -34,6 +34,17 @@ pub(crate) struct CommitBarrier {
 /// Streams may fill 1/`STREAM_BACKLOG_SHARE` of the backlog. A client's write waits for all earlier
 /// commits, and is rejected if the backlog is full.
 const STREAM_BACKLOG_SHARE: usize = 64;
+
+/// Stands for the storage key of an unwritten row, because it is cheaper to store and to compare. A
+/// collision can only make a read wait for a later commit than it has to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RowHash(u64);
+
+impl RowHash {
+    fn new(row: &[u8]) -> Self {
+        RowHash(XxHash3_128::oneshot(row) as u64)
+    }
+}
 
 /// Commits that are not written yet.
 #[derive(Default)]
@@ -74,10 +85,10 @@ pub(super) struct CommitTracker<W> {
     /// The requests to acknowledge once their commit is synced.
     acks_when_synced: VecDeque<(CommitSeq, W)>,
     /// The rows of records and hints whose last commit is not written yet, with that commit.
-    unwritten: BTreeMap<Bytes, CommitSeq>,
+    unwritten: BTreeMap<RowHash, CommitSeq>,
     /// The rows of `unwritten` in commit order. A row appears once for each of its unwritten
     /// commits.
-    rows: VecDeque<(CommitSeq, Bytes)>,
+    rows: VecDeque<(CommitSeq, RowHash)>,
     /// New bucket generations, each with the possibly unwritten commit that stored it.
     new_generations: SmallMap<BucketId, CommitSeq>,
     /// Replies to send when everything up to a commit is written.
@@ -122,7 +133,10 @@ impl<W> CommitTracker<W> {
 
     /// The commit that a reply about a row has to wait for, if there is one.
     fn last_unwritten_commit(&self, row: &[u8]) -> Option<CommitSeq> {
-        self.unwritten.get(row).copied()
+        if self.unwritten.is_empty() {
+            return None;
+        }
+        self.unwritten.get(&RowHash::new(row)).copied()
     }
 
     /// The commit that reads in a bucket generation must wait for, if any.
@@ -371,9 +385,10 @@ impl<W> Disk<W> {
 
     /// Records that the last commit has changed a row. Reads of the row wait until that commit is
     /// written.
-    pub(in crate::replica) fn mark_row_unwritten(&mut self, row: Bytes) {
+    pub(in crate::replica) fn mark_row_unwritten(&mut self, row: &[u8]) {
+        let row = RowHash::new(row);
         let last = self.commits.last;
-        self.commits.unwritten.insert(row.clone(), last);
+        self.commits.unwritten.insert(row, last);
         push(&mut self.commits.rows, last, row);
     }
 

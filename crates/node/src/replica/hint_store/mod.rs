@@ -63,7 +63,7 @@ impl HintBatch {
         if !self.batch.is_empty() || (durable && !disk.is_all_synced()) {
             disk.commit_numbered(self.batch, level);
             for row in self.rows {
-                disk.mark_row_unwritten(row);
+                disk.mark_row_unwritten(&row);
             }
         }
         disk.last_barrier(level)

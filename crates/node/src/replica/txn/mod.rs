@@ -214,7 +214,7 @@ impl RecordTxn {
         if !self.batch.is_empty() {
             cx.disk.commit_numbered(mem::take(&mut self.batch), level);
             for row in self.rows.drain(..) {
-                cx.disk.mark_row_unwritten(row);
+                cx.disk.mark_row_unwritten(&row);
             }
         } else if level == DurabilityLevel::Synced {
             cx.disk.request_sync();
