@@ -109,36 +109,31 @@ impl Value {
         Ok(match kind {
             Kind::Counter => Value::Counter(read_i128(reader)?),
             Kind::Set => {
-                let mut elements = BTreeSet::new();
+                // Collect first, because a B-tree is built much faster from a sorted sequence.
+                let mut elements: Vec<&str> = Vec::new();
                 for _ in 0..reader.count(1)? {
                     let element = read_text(reader)?;
-                    if elements
-                        .last()
-                        .is_some_and(|last: &String| last.as_str() >= element)
-                    {
+                    if elements.last().is_some_and(|last| *last >= element) {
                         return Err(DISORDER);
                     }
-                    elements.insert(element.to_owned());
+                    elements.push(element);
                 }
-                Value::Set(elements)
+                Value::Set(elements.into_iter().map(str::to_owned).collect())
             }
             Kind::Map if depth > DEPTH_MAX => {
                 return Err(DecodeError::NotCanonical("map nesting too deep"));
             }
             Kind::Map => {
-                let mut fields = BTreeMap::new();
+                let mut fields: Vec<(Field, Value)> = Vec::new();
                 for _ in 0..reader.count(3)? {
                     let field = read_field(reader)?;
-                    if fields
-                        .last_key_value()
-                        .is_some_and(|(last, _)| *last >= field)
-                    {
+                    if fields.last().is_some_and(|(last, _)| *last >= field) {
                         return Err(DISORDER);
                     }
                     let value = Value::read(reader, field.kind(), depth + 1)?;
-                    fields.insert(field, value);
+                    fields.push((field, value));
                 }
-                Value::Map(fields)
+                Value::Map(fields.into_iter().collect())
             }
             Kind::Flag => Value::Flag,
             Kind::Register => Value::Register(read_text(reader)?.to_owned()),

@@ -46,7 +46,7 @@ use apply::{apply, apply_expiry};
 use index::DataTypeIndex;
 use late::baselines;
 use view::View;
-use visible::{crdt_expiry, items, unexpired};
+use visible::{context_of_view, crdt_expiry, items, unexpired, value_of_view};
 
 /// The [`ValueSemantics`] of counters, sets and maps.
 #[derive(Debug)]
@@ -99,12 +99,13 @@ impl ValueSemantics for DataType {
 
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
         let record = unexpired(record, now_ms);
-        let Some(value) = value_of(self.0, &record)? else {
+        let view = View::decode(&record)?;
+        let Some(value) = value_of_view(self.0, &view)? else {
             return Ok(None);
         };
         Ok(Some(RecordView {
             content: VisibleValue::Crdt(value, crdt_expiry(&record)),
-            context: context(&record)?,
+            context: context_of_view(&view)?,
         }))
     }
 

@@ -21,7 +21,11 @@ use crate::datatypes::view::View;
 /// # Errors
 /// If the record does not hold a value of this kind.
 pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeError> {
-    let view = View::decode(record)?;
+    value_of_view(kind, &View::decode(record)?)
+}
+
+/// Like [`value_of`], for a record that is already decoded.
+pub(super) fn value_of_view(kind: Kind, view: &View<'_>) -> Result<Option<Value>, DecodeError> {
     let removals = view.removals();
     let mut value = None;
     let mut sets: BTreeMap<&[u8], Vec<&str>> = BTreeMap::new();
@@ -96,7 +100,11 @@ fn get_or_insert_nested<'v>(
 /// # Errors
 /// If the record does not belong to a counter, set or map.
 pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
-    let view = View::decode(record)?;
+    context_of_view(&View::decode(record)?)
+}
+
+/// Like [`context`], for a record that is already decoded.
+pub(super) fn context_of_view(view: &View<'_>) -> Result<CausalContext, DecodeError> {
     let removals = view.removals();
     let mut context = CausalContext::default();
     for (sibling, item) in &view.items {
