@@ -16,6 +16,7 @@ use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 use crate::base::timestamp::Timestamp;
 use crate::base::whole;
+use crate::base::wire::SMALL_ENCODING_BYTES;
 use crate::base::write::{Action, Change, NewValue, NextDot, Write, WriteContext, WriteError};
 
 /// The payload prefix: the format byte of CRDT items, and an item type reserved for LWW values.
@@ -256,7 +257,8 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
 
 /// Encodes the payload of a write. `value` is `None` for a delete.
 fn encode(timestamp: Timestamp, value: Option<&[u8]>) -> Bytes {
-    let mut out = BytesMut::from(&PREFIX[..]);
+    let mut out = BytesMut::with_capacity(SMALL_ENCODING_BYTES + value.map_or(0, <[u8]>::len));
+    out.put_slice(&PREFIX);
     timestamp.put(&mut out);
     out.put_u8(value.is_some().into());
     out.put_slice(value.unwrap_or_default());

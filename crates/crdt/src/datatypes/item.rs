@@ -16,7 +16,7 @@ use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::sync::SyncState;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
-use crate::base::wire::{as_text, put_dot, put_text, read_dot, read_text};
+use crate::base::wire::{SMALL_ENCODING_BYTES, as_text, put_dot, put_text, read_dot, read_text};
 use crate::datatypes::chunk::{IdChunk, IdempotencyRecord};
 
 /// The format byte that begins each payload.
@@ -127,7 +127,8 @@ impl ItemPath {
     }
 
     fn encode_item(&self, item_type: u8, body: impl FnOnce(&mut BytesMut)) -> Bytes {
-        let mut out = self.0.clone();
+        let mut out = BytesMut::with_capacity(self.0.len() + SMALL_ENCODING_BYTES);
+        out.put_slice(&self.0);
         out.put_u8(item_type);
         body(&mut out);
         out.freeze()

@@ -13,7 +13,9 @@ use quorate_redis::{Decimal, Score};
 use super::epoch::began_ms;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::metadata_bytes;
-use crate::base::wire::{put_dot, put_i64, put_i128, read_dot, read_i64, read_i128};
+use crate::base::wire::{
+    SMALL_ENCODING_BYTES, put_dot, put_i64, put_i128, read_dot, read_i64, read_i128,
+};
 
 /// The format byte that begins each Redis payload. The items of counters, sets and maps have format
 /// 1.
@@ -100,6 +102,18 @@ impl<'a> RedisItemPayload<'a> {
             RedisItemPayload::Total(added) => added.base,
             _ => Timestamp::default(),
         }
+    }
+
+    /// The size of the name and the value that a client has given, in bytes.
+    fn data_bytes(&self) -> usize {
+        let value_bytes = match self {
+            RedisItemPayload::String(value)
+            | RedisItemPayload::Element(value)
+            | RedisItemPayload::ListElement(_, value)
+            | RedisItemPayload::Field(_, _, Some(value)) => value.len(),
+            _ => 0,
+        };
+        value_bytes + self.field().map_or(0, |name| name.bytes.len())
     }
 
     /// Whether the item has content, which delete markers and removed fields lack.
@@ -330,7 +344,7 @@ pub(super) fn totals_bytes<'a>(items: impl IntoIterator<Item = &'a Sibling>) -> 
 
 impl<'a> Item<'a> {
     pub(super) fn payload(&self) -> Bytes {
-        let mut out = BytesMut::new();
+        let mut out = BytesMut::with_capacity(SMALL_ENCODING_BYTES + self.content.data_bytes());
         out.put_u8(FORMAT);
         out.put_u8(match self.content {
             RedisItemPayload::DeleteMarker => DELETE_MARKER,
