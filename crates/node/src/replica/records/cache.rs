@@ -41,6 +41,8 @@ pub(crate) struct LoadedRecord {
 #[derive(Debug)]
 pub(in crate::replica) struct LargeRecordState {
     pub(in crate::replica) head: Bytes,
+    /// The decoded delta of `head`, if a merge has left it here for the next one.
+    pub(in crate::replica) delta: Option<Record>,
     pub(in crate::replica) info: RecordIndexInfo,
     pub(in crate::replica) index: LazyIndex,
     /// The size of the rows from which the record was decoded. Any payload may keep them in memory.
@@ -73,6 +75,21 @@ impl LoadedRecord {
 }
 
 impl LargeRecordState {
+    /// Returns all changes since the snapshot, including `diff`.
+    pub(in crate::replica) fn take_merged_delta(&mut self, diff: &RecordDiff) -> Record {
+        let decode_delta = || {
+            let head = Head::decode(&self.head).expect("the record was loaded from this head");
+            head.delta().expect("the record was loaded from this delta")
+        };
+        let mut delta = self.delta.take().unwrap_or_else(decode_delta);
+        debug_assert_eq!(delta, decode_delta());
+        delta.merge(&diff.delta);
+        for sibling in diff.delta.live() {
+            delta.detach_payload(sibling.range.dot);
+        }
+        delta
+    }
+
     /// Updates the state after a merge has applied `diff` to `record`.
     pub(in crate::replica) fn update(&mut self, record: &mut Record, diff: &RecordDiff) {
         for sibling in diff.delta.live() {
@@ -86,7 +103,11 @@ impl LargeRecordState {
         let row_bytes =
             self.head.len() + Head::decode(&self.head).map_or(0, |head| head.snapshot_bytes);
         let payload_bytes = row_bytes + record.live().len() * PAYLOAD_OVERHEAD_BYTES;
+        let delta_bytes = self.delta.as_ref().map_or(0, |delta| {
+            self.head.len() + delta.live().len() * PAYLOAD_OVERHEAD_BYTES + delta.overhead_bytes()
+        });
         self.buffer_bytes
+            + delta_bytes
             + self.head.len()
             + payload_bytes
             + record.overhead_bytes()
@@ -199,6 +220,7 @@ impl RecordCache {
         let large = (!is_missing_data(&record)).then(|| {
             Box::new(LargeRecordState {
                 head: Bytes::copy_from_slice(stored),
+                delta: None,
                 info: RecordIndexInfo::with_digest(&record, head.digest),
                 index: LazyIndex::default(),
                 buffer_bytes: head.snapshot_bytes + stored.len(),

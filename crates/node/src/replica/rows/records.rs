@@ -16,7 +16,7 @@ use crate::config::SNAPSHOT_ITEMS_MIN;
 use crate::replica::TxnToken;
 use crate::replica::head::Head;
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::snapshots;
+use crate::replica::rows::snapshots::{self, DeltaUpdate};
 use crate::replica::rows::{
     Bounds, KeyRef, decode, expiry_index, keys, prefix_end, tombstone_index, unreadable,
 };
@@ -278,9 +278,8 @@ pub(crate) struct RecordUpdate<'a> {
     /// Describes the previous version.
     pub(crate) before: &'a RecordIndexInfo,
     pub(crate) record: &'a Record,
-    /// For a plain merge into a large record: its previous head row, and the difference. Without
-    /// them, the whole record is written.
-    pub(crate) incremental: Option<(&'a [u8], &'a RecordDiff)>,
+    /// Set for a plain merge into a large record. Otherwise, the whole record is written.
+    pub(crate) incremental: Option<DeltaUpdate<'a>>,
 }
 
 /// Describes what [`put`] has written, so that the caller can update its in-memory state.
@@ -319,7 +318,7 @@ pub(crate) fn put<'a>(
     let before = update.before;
     let record = update.record;
     let after = match update.incremental {
-        Some((_, diff)) => before.updated(record, diff),
+        Some(incremental) => before.updated(record, incremental.diff),
         None => RecordIndexInfo::from_record(record),
     };
     for expiry in &before.expiries {
@@ -378,7 +377,7 @@ fn put_record_rows(
     // express that a record has become self-contained.
     if item_count(record) >= snapshot_items_min && !record.is_self_contained() {
         return Some(match update.incremental {
-            Some((head, diff)) => snapshots::put_delta(row, head, diff, record, batch),
+            Some(incremental) => snapshots::put_delta(row, incremental, record, batch),
             None => snapshots::put_snapshot(row, record, batch),
         });
     }

@@ -156,25 +156,30 @@ pub(super) fn put_snapshot(row: Bytes, record: &Record, batch: &mut Batch) -> By
     head.put(row, batch)
 }
 
-/// Stores the result of a merge that applied `diff` to the record with the `previous` head row.
-/// Returns the new encoded head.
+/// The effect of a merge on a large record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeltaUpdate<'a> {
+    /// The head row before the merge.
+    pub(crate) previous_head: &'a [u8],
+    pub(crate) diff: &'a RecordDiff,
+    /// All changes since the snapshot: the delta of `previous_head`, merged with that of `diff`.
+    pub(crate) delta: &'a Record,
+}
+
+/// Stores the `record` that results from a merge. Returns the new encoded head.
 ///
 /// Both rows are compacted once the deltas written since the snapshot add up to its size. For
 /// changes of *d* bytes to a record of *s* bytes, a write then commits √(2·*s*·*d*) bytes on
 /// average. Removed payloads count twice, so that at most half of a snapshot is garbage.
 pub(super) fn put_delta(
     row: Bytes,
-    previous: &[u8],
-    diff: &RecordDiff,
+    update: DeltaUpdate<'_>,
     record: &Record,
     batch: &mut Batch,
 ) -> Bytes {
-    let previous = Head::decode(previous).expect("the record was loaded from this head");
-    let mut delta = previous
-        .delta()
-        .expect("the record was loaded from this delta");
-    delta.merge(&diff.delta);
-    let delta = delta.encode();
+    let previous = Head::decode(update.previous_head).expect("the record was loaded from it");
+    let diff = update.diff;
+    let delta = update.delta.encode();
     let removed_bytes: usize = diff.old.iter().map(|sibling| sibling.payload.len()).sum();
     let debt_bytes = previous.debt_bytes + delta.len() + 2 * removed_bytes;
     if debt_bytes > previous.snapshot_bytes {

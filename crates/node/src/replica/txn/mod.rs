@@ -42,6 +42,7 @@ use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::records::{
     self as record_rows, PutResult, RecordIndexInfo, RecordUpdate,
 };
+use crate::replica::rows::snapshots::DeltaUpdate;
 use crate::replica::vnodes::Vnodes;
 
 /// The parts of the replica that a transaction changes. Each call borrows them anew, because the
@@ -128,10 +129,15 @@ impl RecordTxn {
         record: &mut Record,
         diff: &RecordDiff,
     ) -> Option<Box<LargeRecordState>> {
+        let delta = large.take_merged_delta(diff);
         let update = RecordUpdate {
             before: &large.info,
             record,
-            incremental: Some((&large.head, diff)),
+            incremental: Some(DeltaUpdate {
+                previous_head: &large.head,
+                diff,
+                delta: &delta,
+            }),
         };
         let stored = self.store(cx, leaf, update);
         // Search for duplicates only if the merge has visited all items anyway, because it loaded
@@ -146,6 +152,7 @@ impl RecordTxn {
         cx.records
             .track_counter_size(leaf.at, &stored.shape, may_search.then_some(record));
         large.head = stored.head?;
+        large.delta = has_delta.then_some(delta);
         large.info = stored.shape;
         large.merged_ms = cx.now_ms;
         large.update(record, diff);
