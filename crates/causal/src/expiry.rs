@@ -270,6 +270,9 @@ impl ExpiryTable {
     /// first expiry time.
     pub(crate) fn deadline_ms(&self, expiry: &Expiry, is_expiry: bool) -> Option<u64> {
         let name = expiry.value_name(is_expiry);
+        if self.by_name.is_empty() {
+            return name.at_ms();
+        }
         match self.by_name.get(&name) {
             Some(stored) if is_expiry || stored.covers(expiry.written_ms) => stored.at_ms(),
             None if name == ExpiryTime::default() => self
