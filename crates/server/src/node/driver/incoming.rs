@@ -1,12 +1,12 @@
 //! Dispatches incoming messages from peers and QUIC clients.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_access::audit::Actor;
 use quorate_gateway::RequestSource;
-use quorate_node::Input;
+use quorate_node::{Input, Time};
 use quorate_protocol::{
     AddressMessage, CertificateMessage, CertificateResponse, Flow, Hello, Message, Rejection,
     ReplicaReply, ReplicaRequest, Request, Response,
@@ -23,7 +23,7 @@ use crate::node::requests::{Responder, try_deduct_queue_time};
 const MOVE_ACTION: &str = "node.move";
 
 impl Driver<'_> {
-    pub(super) fn on_frame(&mut self, id: ConnectionId, frame: &Bytes, since: Instant) {
+    pub(super) fn on_frame(&mut self, id: ConnectionId, frame: &Bytes, since: Time) {
         let env = self.env;
         // Drop the frame if the connection was closed, as after a protocol violation earlier in the
         // same batch.
@@ -153,7 +153,7 @@ impl Driver<'_> {
                 }
                 self.peers.respond_on(node, id);
                 env.metrics.record_replica_request(&body);
-                if !try_deduct_queue_time(&mut header, since.elapsed()) {
+                if !try_deduct_queue_time(&mut header, self.now.since(since)) {
                     env.metrics.delays.replica_requests_expired.inc();
                     if let ReplicaRequest::Merge(merge) = body {
                         self.handle_input(Input::MergeDropped(merge));
@@ -169,7 +169,7 @@ impl Driver<'_> {
             ) if header.forwarded => {
                 let node = NodeId(*node);
                 self.peers.respond_on(node, id);
-                if !try_deduct_queue_time(&mut header, since.elapsed()) {
+                if !try_deduct_queue_time(&mut header, self.now.since(since)) {
                     env.metrics.delays.replica_requests_expired.inc();
                     return;
                 }

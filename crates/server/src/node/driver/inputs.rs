@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_node::{Input, Output};
+use quorate_node::{Input, Output, Time};
 use quorate_protocol::Rejection;
 use quorate_transport::Reservation;
 
@@ -20,6 +20,12 @@ use crate::node::peers::table::Action;
 const START_TIME_MAX: Duration = Duration::from_secs(1);
 
 impl Driver<'_> {
+    /// Returns the current time, which also becomes the time of the next input.
+    pub(super) fn read_clock(&mut self) -> Time {
+        self.now = self.clock.now();
+        self.now
+    }
+
     /// Passes an input to the sans-I/O node. Its processing time is charged to the request that it
     /// starts, or else to the requests that it completes.
     pub(super) fn handle_input(&mut self, mut input: Input) {
@@ -30,7 +36,7 @@ impl Driver<'_> {
         if let Some(tracer) = &mut self.tracer {
             tracer.on_input(&mut input);
         }
-        let began = self.clock.now();
+        let began = self.now;
         let first_output = self.outputs.len();
         let begun = match &input {
             Input::Request(caller, ..) => Some(*caller),
@@ -38,6 +44,7 @@ impl Driver<'_> {
         };
         let is_wake = matches!(input, Input::Wake);
         self.node.handle(began, input, &mut self.outputs);
+        let took = self.read_clock().since(began);
         if is_wake {
             return;
         }
@@ -50,7 +57,7 @@ impl Driver<'_> {
         let callers = responded.chain(begun);
         let count = callers.clone().count() as u32;
         if count > 0 {
-            let time_per_request = self.clock.now().since(began) / count;
+            let time_per_request = took / count;
             for caller in callers {
                 self.pending.charge_time(caller, time_per_request);
             }

@@ -10,6 +10,10 @@
 //! it, and before all messages that arrive on the next connection to the same node. The only
 //! exception is a message with a new layout, which may be held back (`new_layouts`).
 //!
+//! *Invariant:* the clock is read once per input, because the end of one input is the start of the
+//! next. It is also read after each wait and after other slow work, so that an input never gets a
+//! time from before its arrival.
+//!
 //! [`Driver`] connects its parts, which cannot name it. [`PeerTable`], [`PendingRequests`] and
 //! [`Removal`] are state machines that decide, and return actions. These modules have the driver's
 //! methods, and each calls only those in the rows below it:
@@ -112,6 +116,8 @@ pub(super) struct Driver<'a> {
     /// Records traces, if they are exported or logged.
     tracer: Option<Tracer>,
     clock: Clock,
+    /// The latest reading of `clock`.
+    now: Time,
     timers: TimerTable,
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
@@ -161,6 +167,7 @@ impl<'a> Driver<'a> {
             outputs: Vec::new(),
             tracer,
             clock,
+            now: clock.now(),
             timers: TimerTable::new(clock),
             is_starting: true,
             stop: None,
@@ -202,12 +209,12 @@ impl<'a> Driver<'a> {
         let mut unhandled = VecDeque::new();
         // The revocation list is saved on another thread, because the disk may hang.
         let mut save_task = JoinSet::new();
-        let mut now = self.clock.now();
+        let now = self.read_clock();
         self.timers.set(Timer::Heartbeat, now.after(HEARTBEAT));
         self.timers.set(Timer::FailureDetection, now);
         self.timers.set(Timer::LagProbe, next_lag_probe(now));
         self.update_readiness();
-        while !(self.pending.is_draining() && self.is_drained(now)) {
+        while !(self.pending.is_draining() && self.is_drained(self.now)) {
             self.timers.set(Timer::Node, self.node.wake_at());
             self.timers
                 .set(Timer::Admission, self.pending.admission().wake_at());
@@ -217,7 +224,7 @@ impl<'a> Driver<'a> {
             }
             let is_saving = self.removal.is_saving();
             let needs_events = unhandled.is_empty();
-            let has_work = self.timers.overdue(Timer::Node, now).is_some()
+            let has_work = self.timers.overdue(Timer::Node, self.now).is_some()
                 || self.pending.has_requests_to_begin()
                 || !needs_events;
             let timer = self.timers.sleep();
@@ -225,10 +232,12 @@ impl<'a> Driver<'a> {
                 biased;
                 Some(computed) = self.new_layouts.computed() => {
                     self.node.cache_layout(computed);
+                    self.read_clock();
                     self.release_held_applies();
                 }
                 Some(ended) = save_task.join_next(), if is_saving => {
                     let saved = ended.unwrap_or_else(|error| Err(error.to_string()));
+                    self.read_clock();
                     self.on_revocations_saved(&saved);
                 }
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
@@ -245,7 +254,6 @@ impl<'a> Driver<'a> {
             if let Some(on_drain) = on_drain.take_if(|_| self.pending.is_draining()) {
                 on_drain();
             }
-            now = self.clock.now();
         }
         let requests = self.pending.len();
         if requests > 0 {
@@ -271,7 +279,8 @@ impl<'a> Driver<'a> {
         let env = self.env;
         let began = self.begin_iteration();
         let arrived = events.iter().find_map(Event::arrival_time);
-        let (now, has_prefetched) = self.handle_events(events, began);
+        let has_prefetched = self.handle_events(events, began);
+        let now = self.now;
         self.pending.begin_iteration(!events.is_empty());
         if let Some(late) = self.timers.overdue(Timer::FailureDetection, now) {
             let check_at = self.peers.check(now, late, self.node.monitored());
@@ -295,12 +304,13 @@ impl<'a> Driver<'a> {
             self.handle_input(Input::Prefetched);
         }
         self.admit_pending_requests();
-        let now = self.clock.now();
+        let now = self.now;
         let background_time = BACKGROUND_TIME_MIN.max(now.since(began) / 2);
         if arrived.is_some() && self.is_due(now) {
             // Let the connections send first, so that no message waits for background work.
             self.process_pending_work();
             tokio::task::yield_now().await;
+            self.read_clock();
         }
         self.run_due_timers(background_time);
         self.process_pending_work();
@@ -314,6 +324,7 @@ impl<'a> Driver<'a> {
     fn begin_iteration(&mut self) -> Time {
         let instant = Instant::now();
         let now = self.clock.time_at(instant);
+        self.now = now;
         self.env.handle.record_heartbeat(instant);
         if let Some(late) = self.timers.overdue(Timer::Heartbeat, now)
             && late > self.peers.max_tolerated_silence()
@@ -334,28 +345,32 @@ impl<'a> Driver<'a> {
             histogram.0.record_duration(lag);
         }
         if let Some((now, clock_ms)) = self.monitor.wall_clock.detect_step(self.clock, now) {
+            self.now = now;
             self.node
                 .handle(now, Input::ClockStep(clock_ms), &mut self.outputs);
         }
         now
     }
 
-    /// Handles events until the iteration's budget is spent. Returns the time at the end, and
-    /// whether any prefetch has completed.
-    fn handle_events(&mut self, events: &mut VecDeque<Event>, began: Time) -> (Time, bool) {
+    /// Handles events until the iteration's budget is spent. Returns whether any prefetch has
+    /// completed.
+    fn handle_events(&mut self, events: &mut VecDeque<Event>, began: Time) -> bool {
         let deadline = began.after(ITERATION_TIME_MAX);
-        let mut now = began;
         let mut has_prefetched = false;
-        while now <= deadline
+        while self.now <= deadline
             && let Some(event) = events.pop_front()
         {
+            let now = self.now;
             match event {
                 Event::Frames(id, frames, since, permit) => {
                     self.peers.on_frames(now, id);
+                    let arrived = self.clock.time_at(since);
                     let mut frames = frames.into_iter();
                     while let Some(frame) = frames.next() {
-                        self.on_frame(id, &frame, since);
-                        if frames.len() > 0 && self.clock.now() > deadline {
+                        let frame_began = self.now;
+                        self.on_frame(id, &frame, arrived);
+                        self.end_step(frame_began);
+                        if frames.len() > 0 && self.now > deadline {
                             events.push_front(Event::Frames(id, frames.collect(), since, permit));
                             break;
                         }
@@ -375,6 +390,7 @@ impl<'a> Driver<'a> {
                         is_own: origin.is_none(),
                     };
                     let origin = origin.unwrap_or_default();
+                    let since = self.clock.time_at(since);
                     self.submit_request(response_to, origin, header, request, since);
                 }
                 Event::Commit(CommitEvent::Durable(durable_up_to)) => {
@@ -401,9 +417,16 @@ impl<'a> Driver<'a> {
                 Event::Run(fault) => (fault.0)(),
             }
             self.execute_peer_actions();
-            now = self.clock.now();
+            self.end_step(now);
         }
-        (now, has_prefetched)
+        has_prefetched
+    }
+
+    /// Reads the clock after a step that `began` at this time, unless an input has done so.
+    fn end_step(&mut self, began: Time) {
+        if self.now == began {
+            self.read_clock();
+        }
     }
 
     /// Whether the sans-I/O node's next wake-up is due.
@@ -413,13 +436,11 @@ impl<'a> Driver<'a> {
 
     /// Runs the sans-I/O node's timers and background work for up to about `time_max`.
     fn run_due_timers(&mut self, time_max: Duration) {
-        let mut now = self.clock.now();
-        let until = now.after(time_max);
-        while now < until && self.is_due(now) {
-            let began = Instant::now();
+        let until = self.now.after(time_max);
+        while self.now < until && self.is_due(self.now) {
+            let began = self.now;
             self.handle_input(Input::Wake);
-            self.node.record_wake_duration(began.elapsed());
-            now = self.clock.now();
+            self.node.record_wake_duration(self.now.since(began));
         }
     }
 
@@ -434,9 +455,10 @@ impl<'a> Driver<'a> {
                     input => self.handle_input(input),
                 }
             }
-            let now = self.clock.now();
+            let now = self.read_clock();
             if self.roster.is_stale(now) {
                 self.refresh_roster();
+                self.read_clock();
             }
             while let Some(input) = self.new_layouts.release(now, &self.peers, &mut self.timers) {
                 self.handle_input_after_layout_job(input);
@@ -468,7 +490,7 @@ impl<'a> Driver<'a> {
     /// `arrived` at the given time.
     fn publish_state(&mut self, arrived: Option<Instant>) {
         let handle = &self.env.handle;
-        let now = self.clock.now();
+        let now = self.now;
         let admission = self.pending.admission();
         handle.saturated_flows.set(admission.full_flows(now));
         if admission.is_overloaded(now) {
@@ -485,7 +507,7 @@ impl<'a> Driver<'a> {
         }
         let work = &self.env.metrics.work;
         work.requests_in_flight.report(self.node.in_flight());
-        if let Some(delay) = arrived.map(|arrival| arrival.elapsed()) {
+        if let Some(delay) = arrived.map(|arrival| now.since(self.clock.time_at(arrival))) {
             work.queueing_delay_seconds.0.record_duration(delay);
             self.node.note_queueing_delay(delay);
         }
@@ -517,6 +539,7 @@ impl<'a> Driver<'a> {
         host.certificate = self.certificates.validity();
         host.revoked_peers = membership::revoked_peers(env, &self.removal);
         let (now, clock_ms) = self.monitor.wall_clock.read(self.clock);
+        self.now = now;
         host.clock_ms = clock_ms;
         self.monitor
             .export_host(env, &tick, &host, &self.node, &self.peers, &self.roster);
@@ -551,6 +574,7 @@ impl<'a> Driver<'a> {
         }
         self.removal.retry_failed_save();
         self.check_decommission();
+        self.read_clock();
     }
 
     /// Stops accepting requests, and sends a shutdown notice to peers and clients. The loop exits

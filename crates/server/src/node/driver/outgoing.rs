@@ -18,7 +18,7 @@ impl Driver<'_> {
     pub(super) fn execute_outputs(&mut self) {
         let env = self.env;
         while !self.outputs.is_empty() {
-            let now = self.clock.now();
+            let now = self.now;
             let mut follow_ups = Vec::new();
             for mut output in std::mem::take(&mut self.outputs) {
                 if let Some(tracer) = &mut self.tracer {
@@ -46,6 +46,7 @@ impl Driver<'_> {
                     Output::LocalReplica(_) | Output::Overwrite(_) => {}
                 }
             }
+            self.read_clock();
             for input in follow_ups {
                 self.handle_input(input);
             }
@@ -123,7 +124,7 @@ impl Driver<'_> {
     /// Sends the response to a client's request, unless that was cancelled.
     pub(super) fn respond(&mut self, caller: Caller, mut response: Response) {
         let env = self.env;
-        let now = self.clock.now();
+        let now = self.now;
         let Some(finished) = self.pending.finish(now, caller, &response) else {
             return;
         };

@@ -1,8 +1,6 @@
 //! Takes the requests of this node's clients through admission control to the sans-I/O node, or to
 //! the part of the driver that serves them.
 
-use std::time::Instant;
-
 use quorate_gateway::RequestSource;
 use quorate_node::{Input, Output, Time};
 use quorate_protocol::{Header, Message, NotifyRequest, Rejection, Request, Response};
@@ -20,7 +18,7 @@ impl Driver<'_> {
         origin: RequestSource,
         header: Header,
         request: Request,
-        since: Instant,
+        since: Time,
     ) {
         if let Some(rejection) = self.removal.state().rejection(&request) {
             return self.respond_now(response_to, Response::Rejected(rejection));
@@ -41,54 +39,49 @@ impl Driver<'_> {
         if let Request::Notify(notify) = request {
             return self.on_notify_request(response_to, header, notify);
         }
-        let mut now = self.clock.now();
-        if self.pending.is_sweep_due(now) {
+        if self.pending.is_sweep_due(self.now) {
             self.end_abandoned_requests();
-            now = self.clock.now();
         }
         if !response_to.is_own() {
             self.env.metrics.record_request(&request);
         }
-        let since = self.clock.time_at(since);
         if let Some(exempt) = self
             .pending
-            .submit(now, since, response_to, origin, header, request)
+            .submit(self.now, since, response_to, origin, header, request)
         {
-            self.start_request(now, exempt);
+            self.start_request(exempt);
         }
     }
 
     /// Starts and sheds queued requests, until the rest must wait.
     pub(super) fn admit_pending_requests(&mut self) {
         let metrics = &self.env.metrics;
-        let mut now = self.clock.now();
-        while let Some(action) = self.pending.poll(now) {
+        while let Some(action) = self.pending.poll(self.now) {
             match action {
                 Action::Start(incoming, waited) => {
-                    let began = now;
+                    let began = self.now;
                     metrics
                         .work
                         .admission_delay_seconds
                         .0
                         .record_duration(waited);
-                    self.start_request(began, incoming);
-                    now = self.clock.now();
-                    self.pending.spend_budget(now.since(began));
+                    self.start_request(incoming);
+                    self.pending.spend_budget(self.now.since(began));
                 }
                 Action::Shed(caller) => {
                     metrics.delays.requests_shed.inc();
                     self.respond(caller, OVERLOADED);
-                    now = self.clock.now();
+                    self.read_clock();
                 }
             }
         }
     }
 
     /// Passes a request to the sans-I/O node, unless it is too late or needs too much memory.
-    fn start_request(&mut self, now: Time, mut incoming: IncomingRequest) {
+    fn start_request(&mut self, mut incoming: IncomingRequest) {
         let caller = incoming.caller;
         let read_bytes = self.node.storage().read_bytes_in_use();
-        let Ok(reader) = self.pending.prepare(now, &mut incoming, read_bytes) else {
+        let Ok(reader) = self.pending.prepare(self.now, &mut incoming, read_bytes) else {
             return self.outputs.push(Output::Response(caller, OVERLOADED));
         };
         self.handle_input_when_connected(Input::Request(caller, incoming.header, incoming.request));
@@ -106,7 +99,7 @@ impl Driver<'_> {
             let Input::Request(caller, header, _) = &mut input else {
                 unreachable!("only requests need a layout job");
             };
-            let waited = self.clock.now().since(since);
+            let waited = self.now.since(since);
             if self.pending.contains(*caller) && try_deduct_queue_time(header, waited) {
                 self.handle_input_after_layout_job(input);
             } else {
@@ -117,7 +110,7 @@ impl Driver<'_> {
 
     /// Cancels the requests of frontend clients that have disconnected.
     pub(super) fn end_abandoned_requests(&mut self) {
-        let abandoned = self.pending.cancel_abandoned(self.clock.now());
+        let abandoned = self.pending.cancel_abandoned(self.now);
         if !abandoned.is_empty() {
             self.handle_input(Input::ClientsGone(abandoned));
         }
