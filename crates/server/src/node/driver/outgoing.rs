@@ -13,6 +13,9 @@ use crate::node::requests::Responder;
 /// write was not applied.
 const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::no_response(false, true);
 
+/// The capacity that the output buffer keeps for the next iteration.
+const OUTPUTS_KEPT_MAX: usize = 1024;
+
 impl Driver<'_> {
     /// Executes the sans-I/O node's outputs until there are none left.
     pub(super) fn execute_outputs(&mut self) {
@@ -20,7 +23,8 @@ impl Driver<'_> {
         while !self.outputs.is_empty() {
             let now = self.now;
             let mut follow_ups = Vec::new();
-            for mut output in std::mem::take(&mut self.outputs) {
+            let mut outputs = std::mem::take(&mut self.outputs);
+            for mut output in outputs.drain(..) {
                 if let Some(tracer) = &mut self.tracer {
                     tracer.on_output(&mut output, self.roster.names());
                 }
@@ -45,6 +49,10 @@ impl Driver<'_> {
                     // `Overwrite`.
                     Output::LocalReplica(_) | Output::Overwrite(_) => {}
                 }
+            }
+            if self.outputs.is_empty() {
+                outputs.shrink_to(OUTPUTS_KEPT_MAX);
+                self.outputs = outputs;
             }
             self.read_clock();
             for input in follow_ups {

@@ -3,7 +3,7 @@
 //!
 //! *Invariant:* a request is shed only before it starts, so that it has had no effect.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_access::{ACCESS_KEY, audit};
@@ -11,6 +11,7 @@ use quorate_gateway::{RequestSource, ResourcePermit};
 use quorate_node::{AdmissionController, AdmissionDecision, Caller, Permit, RequestCost, Time};
 use quorate_protocol::{CLUSTER_BUCKET, Flow, Header, Rejection, Request, RequestId, Response};
 use quorate_transport::Reservation;
+use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use super::event::ConnectionId;
@@ -126,9 +127,9 @@ pub(crate) type AdmissionQueue = AdmissionController<(Time, IncomingRequest)>;
 
 /// All client requests on this node that are awaiting a response.
 pub(crate) struct PendingRequests {
-    requests: HashMap<Caller, PendingRequest>,
+    requests: FxHashMap<Caller, PendingRequest>,
     /// The number of pending requests per QUIC client connection.
-    by_connection: HashMap<ConnectionId, usize>,
+    by_connection: FxHashMap<ConnectionId, usize>,
     last_caller: u64,
     requests_max: usize,
     default_timeout: Duration,
@@ -149,8 +150,8 @@ impl PendingRequests {
         default_timeout: Duration,
     ) -> Self {
         PendingRequests {
-            requests: HashMap::new(),
-            by_connection: HashMap::new(),
+            requests: FxHashMap::default(),
+            by_connection: FxHashMap::default(),
             last_caller: 0,
             requests_max,
             default_timeout,

@@ -8,13 +8,13 @@
 //!
 //! Clients monitor their own connections.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use quorate_node::Time;
 use quorate_protocol::{MergeRequest, Message, ReplicaRequest, Request, RequestId};
 use quorate_ring::NodeId;
 use quorate_transport::{Sender, Timers};
+use rustc_hash::FxHashMap;
 
 use crate::node::event::ConnectionId;
 
@@ -79,7 +79,7 @@ impl<'a> Expectation<'a> {
 }
 
 /// The connections on which this node expects packets.
-pub(super) type Trackers = HashMap<ConnectionId, Tracker>;
+pub(super) type Trackers = FxHashMap<ConnectionId, Tracker>;
 
 /// Starts expecting a packet from the peer. The timeout starts at `since`, unless one is already
 /// running.
@@ -112,7 +112,7 @@ pub(super) struct Tracker {
     /// Whether the current silence has already triggered probes of the peer's other connections.
     is_overdue: bool,
     /// The requests without a response, with their deadlines.
-    awaited: HashMap<RequestId, Time>,
+    awaited: FxHashMap<RequestId, Time>,
 }
 
 impl Tracker {

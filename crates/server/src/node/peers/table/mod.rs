@@ -6,7 +6,7 @@
 //! *Invariant:* for each peer, [`Action::Up`] alternates with [`Action::Down`] or
 //! [`Action::Replaced`].
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use quorate_node::{SmallMap, Time};
 use quorate_protocol::{Message, RequestId};
 use quorate_ring::NodeId;
 use quorate_transport::{CloseReason, Identity, Sender, Timers};
+use rustc_hash::FxHashMap;
 
 use crate::node::event::{ConnectionId, Direction};
 
@@ -57,7 +58,7 @@ pub(crate) struct Link<S = Sender> {
 ///
 /// *Invariant:* `dialled` and `accepted` contain only connections in `links`.
 pub(crate) struct PeerTable<S = Sender> {
-    links: HashMap<ConnectionId, Link<S>>,
+    links: FxHashMap<ConnectionId, Link<S>>,
     /// The outbound connections of the peers that are up.
     dialled: SmallMap<NodeId, ConnectionId>,
     /// The connection for responses to each peer: the one that carried the peer's last request, or
@@ -73,10 +74,10 @@ pub(crate) struct PeerTable<S = Sender> {
 impl<S: PathStats> PeerTable<S> {
     pub(crate) fn new() -> Self {
         PeerTable {
-            links: HashMap::new(),
+            links: FxHashMap::default(),
             dialled: SmallMap::new(),
             accepted: SmallMap::new(),
-            trackers: Trackers::new(),
+            trackers: Trackers::default(),
             timers: Timers::LAN,
             ping_at: Time::default(),
             actions: Vec::new(),
