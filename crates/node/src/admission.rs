@@ -10,6 +10,10 @@
 //! The limit is weighted: a request's weight is the average cost of its flow's recent requests.
 //! Heavy requests are also paced while other flows send light ones.
 //!
+//! The unit of queueing is a *call*: requests of one flow that arrived together. A call is admitted
+//! once, and weighs as much as its requests, which each end on their own. If the limit or the
+//! driver's time runs out within a call, the rest returns to the head of its queue.
+//!
 //! CoDel on the driver's queue alone would see neither disks nor other nodes. The base latency is
 //! not learned from requests, because each node would learn the queues that the others cause.
 //!
@@ -22,7 +26,7 @@
 //! - All clients of a standalone gateway share that gateway's queue at the nodes.
 //! - A replica does not know the credential of a request, so only the coordinator's time is shared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_protocol::{FairQueue, Flow, Header, RESERVED_PREFIX, Request, Response};
@@ -92,6 +96,52 @@ pub enum AdmissionDecision<T> {
     Shed(T),
 }
 
+/// A request that counts against the concurrency limit.
+#[derive(Debug)]
+struct InFlightRequest {
+    began: Time,
+    class: QueueKey,
+    weight: usize,
+}
+
+/// The requests in flight, indexed by consecutive permit numbers.
+#[derive(Debug, Default)]
+struct InFlightTable {
+    /// The number of the first slot. That slot is never empty.
+    first: u64,
+    slots: VecDeque<Option<InFlightRequest>>,
+    len: usize,
+    weight: usize,
+}
+
+impl InFlightTable {
+    /// Adds a request, and returns its number.
+    fn insert(&mut self, request: InFlightRequest) -> u64 {
+        let number = self.first + self.slots.len() as u64;
+        self.len += 1;
+        self.weight += request.weight;
+        self.slots.push_back(Some(request));
+        number
+    }
+
+    fn remove(&mut self, number: u64) -> Option<InFlightRequest> {
+        let index = usize::try_from(number.checked_sub(self.first)?).ok()?;
+        let request = self.slots.get_mut(index)?.take()?;
+        while self.slots.pop_front_if(|slot| slot.is_none()).is_some() {
+            self.first += 1;
+        }
+        self.len -= 1;
+        self.weight -= request.weight;
+        debug_assert!(self.len > 0 || self.weight == 0);
+        Some(request)
+    }
+
+    /// The number and the start of the oldest request.
+    fn oldest(&self) -> Option<(u64, Time)> {
+        Some((self.first, self.slots.front()?.as_ref()?.began))
+    }
+}
+
 /// Identifies a queue. Large batches are queued separately, so that a flow's small requests do not
 /// wait behind them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -100,14 +150,40 @@ struct QueueKey {
     is_large_batch: bool,
 }
 
+/// Requests of one flow that arrived together, and have not started.
 #[derive(Debug)]
-struct QueuedRequest<T> {
+pub struct QueuedCall<T> {
     arrived: Time,
+    /// The total of `requests`.
     demand: RequestCost,
-    request: T,
+    /// Never empty while the call is queued.
+    requests: VecDeque<T>,
 }
 
-impl<T> QueuedRequest<T> {
+impl<T> QueuedCall<T> {
+    /// Creates a call with its first request.
+    pub fn new(now: Time, demand: RequestCost, request: T) -> Self {
+        QueuedCall {
+            arrived: now,
+            demand,
+            requests: VecDeque::from([request]),
+        }
+    }
+
+    /// Whether a request has the same queue and the same queueing deadline as this call.
+    #[must_use]
+    pub fn accepts(&self, demand: &RequestCost) -> bool {
+        self.demand.class == demand.class && self.demand.wait_max == demand.wait_max
+    }
+
+    /// Adds a request that the call [accepts](QueuedCall::accepts).
+    pub fn add(&mut self, demand: RequestCost, request: T) {
+        debug_assert!(self.accepts(&demand));
+        self.demand.bytes += demand.bytes;
+        self.demand.frontend_time += demand.frontend_time;
+        self.requests.push_back(request);
+    }
+
     fn is_overdue(&self, now: Time) -> bool {
         now.since(self.arrived) > self.demand.wait_max
     }
@@ -116,6 +192,7 @@ impl<T> QueuedRequest<T> {
 /// The recent resource usage of one queue.
 #[derive(Debug, Default)]
 struct QueueUsage {
+    queued_requests: usize,
     queued_bytes: usize,
     /// When the queue last became non-empty.
     queued_since: Time,
@@ -136,19 +213,21 @@ struct QueueUsage {
 impl QueueUsage {
     /// The weight of the next request.
     fn weight(&self) -> usize {
-        let cost = self.time / self.requests.max(1);
-        (cost.div_duration_f64(TIME_PER_WEIGHT) as usize).clamp(1, LIMIT_MIN)
+        let cost_us = self.time.as_micros() as u64 / u64::from(self.requests.max(1));
+        ((cost_us / TIME_PER_WEIGHT.as_micros() as u64) as usize).clamp(1, LIMIT_MIN)
     }
 }
 
 /// Admission control for one node. The driver owns it, and `T` is the driver's request type.
 ///
-/// The driver calls [`AdmissionController::poll`] after arrivals and responses, at
-/// [`AdmissionController::wake_at`], and several times a second. It reports the time spent on each
-/// request with [`AdmissionController::charge`].
+/// The driver calls [`AdmissionController::poll`] until it returns `None`: after arrivals and
+/// responses, at [`AdmissionController::wake_at`], and several times a second. It reports the time
+/// spent on each request with [`AdmissionController::charge`].
 #[derive(Debug)]
 pub struct AdmissionController<T> {
-    queues: FairQueue<QueueKey, QueuedRequest<T>>,
+    queues: FairQueue<QueueKey, QueuedCall<T>>,
+    /// The rest of the call that is being admitted.
+    starting: Option<QueuedCall<T>>,
     usages: BTreeMap<QueueKey, QueueUsage>,
     polled_at: Time,
     next_decay_at: Time,
@@ -158,11 +237,9 @@ pub struct AdmissionController<T> {
     late_at: Option<Time>,
     /// The flow and arrival time of the latest light request.
     latest_light: Option<(Flow, Time)>,
+    queued_requests: usize,
     queued_bytes: usize,
-    /// The permits that count against the limit and their issue times, by permit number.
-    in_flight: BTreeMap<u64, (Time, Permit)>,
-    in_flight_weight: usize,
-    last_permit: u64,
+    in_flight: InFlightTable,
     limit: ConcurrencyLimit,
 }
 
@@ -209,16 +286,16 @@ impl<T> Default for AdmissionController<T> {
     fn default() -> Self {
         AdmissionController {
             queues: FairQueue::default(),
+            starting: None,
             usages: BTreeMap::new(),
             polled_at: Time::default(),
             next_decay_at: Time::default(),
             next_check_at: Time::default(),
             late_at: None,
             latest_light: None,
+            queued_requests: 0,
             queued_bytes: 0,
-            in_flight: BTreeMap::new(),
-            in_flight_weight: 0,
-            last_permit: 0,
+            in_flight: InFlightTable::default(),
             limit: ConcurrencyLimit::default(),
         }
     }
@@ -312,7 +389,7 @@ impl<T> AdmissionController<T> {
     /// Whether requests are queued.
     #[must_use]
     pub fn has_queued(&self) -> bool {
-        !self.queues.is_empty()
+        self.queued_requests > 0
     }
 
     /// Whether a request was shed or dequeued after a long wait within the last interval.
@@ -327,8 +404,9 @@ impl<T> AdmissionController<T> {
             .heads()
             .map(|(class, _)| class)
             .filter(move |class| {
-                self.queues.queue_len(*class) >= FULL_QUEUE_REQUESTS
-                    && now < self.usages[class].sheds_until
+                let usage = &self.usages[class];
+                usage.queued_requests >= FULL_QUEUE_REQUESTS
+                    && now < usage.sheds_until
                     && !class.flow.prefers_backpressure
                     && !class.is_large_batch
             })
@@ -347,28 +425,37 @@ impl<T> AdmissionController<T> {
         Some((flow, (100.0 * time.div_duration_f64(total)) as u8))
     }
 
-    /// Queues a request.
-    pub fn push(&mut self, now: Time, demand: RequestCost, request: T) {
-        let usage = self.usages.entry(demand.class).or_default();
-        if usage.queued_bytes == 0 {
+    /// Queues a call.
+    pub fn push(&mut self, call: QueuedCall<T>) {
+        let now = call.arrived;
+        let RequestCost { class, bytes, .. } = call.demand;
+        let usage = self.usages.entry(class).or_default();
+        if usage.queued_requests == 0 {
             usage.queued_since = now;
         }
         if usage.requests > 0 && usage.weight() < HEAVY_WEIGHT {
-            self.latest_light = Some((demand.class.flow, now));
+            self.latest_light = Some((class.flow, now));
         }
-        usage.queued_bytes += demand.bytes;
-        self.queued_bytes += demand.bytes;
-        let queued = QueuedRequest {
-            arrived: now,
-            demand,
-            request,
-        };
-        self.queues.push(demand.class, queued);
+        usage.queued_requests += call.requests.len();
+        usage.queued_bytes += bytes;
+        self.queued_requests += call.requests.len();
+        self.queued_bytes += bytes;
+        self.queues.push(class, call);
     }
 
     /// Admits or sheds the next request, or returns `None` if all must wait. `may_begin` says
     /// whether the driver currently has time for a new request.
     pub fn poll(&mut self, now: Time, may_begin: bool) -> Option<AdmissionDecision<T>> {
+        if let Some(call) = self.starting.take() {
+            if may_begin
+                && self
+                    .limit()
+                    .is_none_or(|limit| self.in_flight.weight < limit)
+            {
+                return Some(self.start_next(now, call));
+            }
+            self.queues.push_front(call.demand.class, call);
+        }
         self.expire(now);
         self.queues.next_key()?;
         self.polled_at = now;
@@ -394,36 +481,48 @@ impl<T> AdmissionController<T> {
             let class = self.next_queue_to_shed(now)?;
             self.usages.get_mut(&class)?.sheds_until = now.after(RECOVERY);
             self.late_at = Some(now);
-            return Some(AdmissionDecision::Shed(self.pop(now, class)?.request));
+            let mut call = self.queues.pop(class)?;
+            let request = self.take_request(now, &mut call);
+            if !call.requests.is_empty() {
+                self.queues.push_front(class, call);
+            }
+            return Some(AdmissionDecision::Shed(request));
         };
-        let queued = self.pop(now, class)?;
-        let usage = self.usages.get_mut(&class)?;
+        let call = self.queues.pop(class)?;
+        Some(self.start_next(now, call))
+    }
+
+    /// Starts the next request of an admitted call.
+    fn start_next(&mut self, now: Time, mut call: QueuedCall<T>) -> AdmissionDecision<T> {
+        let request = self.take_request(now, &mut call);
+        let class = call.demand.class;
+        let usage = self.usages.entry(class).or_default();
         let weight = usage.weight();
-        usage.time += queued.demand.frontend_time;
+        usage.time += std::mem::take(&mut call.demand.frontend_time);
         usage.in_flight += weight;
-        if weight >= HEAVY_WEIGHT {
+        let is_heavy = weight >= HEAVY_WEIGHT;
+        if is_heavy {
             usage.paced_until = now.after(TIME_PER_WEIGHT * weight as u32 * HEAVY_SHARE);
         }
-        self.in_flight_weight += weight;
-        self.last_permit += 1;
-        let number = self.last_permit;
-        self.in_flight.insert(
-            number,
-            (
-                now,
-                Permit {
-                    number,
-                    class,
-                    weight,
-                },
-            ),
-        );
+        if !call.requests.is_empty() {
+            // Heavy requests are paced, so each needs its own admission.
+            if is_heavy {
+                self.queues.push_front(class, call);
+            } else {
+                self.starting = Some(call);
+            }
+        }
+        let number = self.in_flight.insert(InFlightRequest {
+            began: now,
+            class,
+            weight,
+        });
         let permit = Permit {
             number,
             class,
             weight,
         };
-        Some(AdmissionDecision::Admitted(queued.request, permit))
+        AdmissionDecision::Admitted(request, permit)
     }
 
     /// Whether the next request of a queue may start. A queue within its share of the concurrency
@@ -438,7 +537,7 @@ impl<T> AdmissionController<T> {
             return false;
         }
         self.limit().is_none_or(|limit| {
-            self.in_flight_weight < limit
+            self.in_flight.weight < limit
                 || usage.in_flight + usage.weight() <= limit / self.usages.len()
         })
     }
@@ -468,19 +567,17 @@ impl<T> AdmissionController<T> {
     /// Stops counting a permit against the limit. Returns its issue time, unless it had already
     /// expired.
     fn release(&mut self, number: u64) -> Option<Time> {
-        let (began, permit) = self.in_flight.remove(&number)?;
-        self.in_flight_weight -= permit.weight;
-        debug_assert!(!self.in_flight.is_empty() || self.in_flight_weight == 0);
-        let usage = self.usages.get_mut(&permit.class)?;
-        usage.in_flight -= permit.weight;
+        let request = self.in_flight.remove(number)?;
+        let usage = self.usages.get_mut(&request.class)?;
+        usage.in_flight -= request.weight;
         usage.requests += 1;
-        Some(began)
+        Some(request.began)
     }
 
     /// Expires old permits and an unused limit, and decays the usage statistics.
     fn expire(&mut self, now: Time) {
-        while let Some((&number, (began, _))) = self.in_flight.first_key_value()
-            && now.since(*began) > IN_FLIGHT_TIME_MAX
+        while let Some((number, began)) = self.in_flight.oldest()
+            && now.since(began) > IN_FLIGHT_TIME_MAX
         {
             self.release(number);
         }
@@ -502,14 +599,14 @@ impl<T> AdmissionController<T> {
                     .sum::<usize>()
             );
             debug_assert_eq!(
-                self.in_flight_weight,
+                self.in_flight.weight,
                 usages.map(|usage| usage.in_flight).sum::<usize>()
             );
         }
     }
 
     fn has_enough_requests_to_shed(&self) -> bool {
-        self.queues.len() + self.in_flight.len() > LIMIT_MIN
+        self.queued_requests + self.in_flight.len > LIMIT_MIN
     }
 
     fn next_queue_to_shed(&mut self, now: Time) -> Option<QueueKey> {
@@ -547,13 +644,20 @@ impl<T> AdmissionController<T> {
         late
     }
 
-    fn pop(&mut self, now: Time, class: QueueKey) -> Option<QueuedRequest<T>> {
-        let queued = self.queues.pop(class)?;
-        self.usages.get_mut(&class)?.queued_bytes -= queued.demand.bytes;
-        self.queued_bytes -= queued.demand.bytes;
-        if now.since(queued.arrived) > QUEUE_TARGET {
+    /// Removes the next request from a call, with an equal share of the call's bytes.
+    fn take_request(&mut self, now: Time, call: &mut QueuedCall<T>) -> T {
+        let bytes = call.demand.bytes / call.requests.len();
+        call.demand.bytes -= bytes;
+        let usage = self.usages.entry(call.demand.class).or_default();
+        usage.queued_requests -= 1;
+        usage.queued_bytes -= bytes;
+        self.queued_requests -= 1;
+        self.queued_bytes -= bytes;
+        if now.since(call.arrived) > QUEUE_TARGET {
             self.late_at = Some(now);
         }
-        Some(queued)
+        call.requests
+            .pop_front()
+            .expect("a queued call has a request")
     }
 }

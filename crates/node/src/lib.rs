@@ -64,7 +64,7 @@ mod schema;
 mod small_map;
 mod time;
 
-pub use admission::{AdmissionController, AdmissionDecision, Permit, RequestCost};
+pub use admission::{AdmissionController, AdmissionDecision, Permit, QueuedCall, RequestCost};
 pub use api::{
     BucketRevision, BucketRoute, Caller, Event, Input, LocalReplicaEvent, Output, Overwrite,
     RecordCacheStats, RequestLogConfig, SlowRequest, StartCommand, WorkClass,

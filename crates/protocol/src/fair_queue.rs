@@ -68,12 +68,6 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
         self.len == 0
     }
 
-    /// The number of items queued for `key`.
-    #[must_use]
-    pub fn queue_len(&self, key: K) -> usize {
-        self.queues.get(&key).map_or(0, |queue| queue.items.len())
-    }
-
     /// The key to serve next. `None` if there are no items.
     #[must_use]
     pub fn next_key(&self) -> Option<K> {
@@ -91,6 +85,12 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
     pub fn push(&mut self, key: K, item: T) {
         self.len += 1;
         self.update(key, |queue| queue.items.push_back(item));
+    }
+
+    /// Returns an item to the head of the queue of a key.
+    pub fn push_front(&mut self, key: K, item: T) {
+        self.len += 1;
+        self.update(key, |queue| queue.items.push_front(item));
     }
 
     /// Removes the oldest item of `key`, even if another key is next in line.

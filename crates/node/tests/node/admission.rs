@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_node::{AdmissionController, AdmissionDecision, Permit, RequestCost, Time};
+use quorate_node::{AdmissionController, AdmissionDecision, Permit, QueuedCall, RequestCost, Time};
 use quorate_protocol::{Flow, Header, Options, Request, Response};
 
 use crate::harness::*;
@@ -61,7 +61,8 @@ impl Model {
                         .unwrap();
                 let room = self.outstanding_max.unwrap_or(u64::MAX) - self.outstanding[client];
                 for _ in 0..room.min(ms * rate / 1_000 - (ms - 1) * rate / 1_000) {
-                    self.admission.push(now, demand, (client, ms));
+                    self.admission
+                        .push(QueuedCall::new(now, demand, (client, ms)));
                     self.outstanding[client] += 1;
                 }
             }
@@ -195,7 +196,7 @@ fn small_requests_do_not_wait_behind_the_large_batches_of_their_flow() {
         let request = batch(&vec![put(KEY, "v"); writes]);
         let demand =
             RequestCost::for_request(Flow::default(), &Header::default(), &request).unwrap();
-        (0..count).for_each(|_| admission.push(now, demand, cost));
+        (0..count).for_each(|_| admission.push(QueuedCall::new(now, demand, cost)));
     }
     let mut costs: Vec<Duration> = Vec::new();
     while let Some(AdmissionDecision::Admitted(cost, permit)) = admission.poll(now, true) {
@@ -203,6 +204,49 @@ fn small_requests_do_not_wait_behind_the_large_batches_of_their_flow() {
         costs.push(cost);
     }
     assert_eq!(costs[101..], [large; 9]);
+}
+
+/// A call of gets, each of which is its client's name and its index.
+fn call_of(client: &'static str, count: usize) -> QueuedCall<(&'static str, usize)> {
+    let flow = Flow::for_client(client, false);
+    let demand = RequestCost::for_request(flow, &Header::default(), &get(KEY)).unwrap();
+    let mut call = QueuedCall::new(Time::default(), demand, (client, 0));
+    (1..count).for_each(|index| call.add(demand, (client, index)));
+    call
+}
+
+#[test]
+fn an_interrupted_call_lets_other_flows_go_first_and_keeps_its_order() {
+    let mut admission = AdmissionController::default();
+    let now = Time::default();
+    admission.push(call_of("batch", 3));
+    let Some(AdmissionDecision::Admitted(("batch", 0), permit)) = admission.poll(now, true) else {
+        panic!("the first request starts");
+    };
+    admission.charge(&permit, MS);
+    assert_eq!(admission.poll(now, false), None);
+    admission.push(call_of("batch", 1));
+    admission.push(call_of("single", 1));
+    let mut started = Vec::new();
+    while let Some(AdmissionDecision::Admitted(request, _)) = admission.poll(now, true) {
+        started.push(request);
+    }
+    let expected = [("single", 0), ("batch", 1), ("batch", 2), ("batch", 0)];
+    assert_eq!(started, expected);
+    assert!(!admission.has_queued());
+}
+
+#[test]
+fn a_call_weighs_as_much_as_its_requests() {
+    let mut admission = AdmissionController::default();
+    admission.push(call_of("batch", 100));
+    let late = Time(600_000);
+    let mut shed = 0;
+    while let Some(AdmissionDecision::Shed(_)) = admission.poll(late, false) {
+        shed += 1;
+    }
+    assert_eq!(shed, 36, "a node keeps 64 requests");
+    assert_eq!(admission.full_flows(late).count(), 1);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_node::{AdmissionDecision, Caller, Input, Output, RequestCost, Time};
+use quorate_node::{AdmissionDecision, Caller, Input, Output, QueuedCall, RequestCost, Time};
 use quorate_protocol::{Flow, Get, Header, Quorum, Rejection, Request, Response};
 use rand::RngExt;
 
@@ -189,9 +189,8 @@ impl World {
             && let Some(demand) = RequestCost::for_request(flow, &header, &request)
         {
             capacity.permits.insert(caller, None);
-            capacity
-                .admission
-                .push(Time(self.now), demand, (caller, header, request));
+            let call = QueuedCall::new(Time(self.now), demand, (caller, header, request));
+            capacity.admission.push(call);
         } else {
             self.handle_input(i, Input::Request(caller, header, request));
         }

@@ -45,9 +45,9 @@ impl Driver<'_> {
         if !response_to.is_own() {
             self.env.metrics.record_request(&request);
         }
-        if let Some(exempt) = self
-            .pending
-            .submit(self.now, since, response_to, origin, header, request)
+        if let Some(exempt) =
+            self.pending
+                .submit(self.now, since, response_to, origin, header, request)
         {
             self.start_request(exempt);
         }

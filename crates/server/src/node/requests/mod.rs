@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use quorate_access::{ACCESS_KEY, audit};
 use quorate_gateway::{RequestSource, ResourcePermit};
-use quorate_node::{AdmissionController, AdmissionDecision, Caller, Permit, RequestCost, Time};
+use quorate_node::{
+    AdmissionController, AdmissionDecision, Caller, Permit, QueuedCall, RequestCost, Time,
+};
 use quorate_protocol::{CLUSTER_BUCKET, Flow, Header, Rejection, Request, RequestId, Response};
 use quorate_transport::Reservation;
 use rustc_hash::FxHashMap;
@@ -135,6 +137,8 @@ pub(crate) struct PendingRequests {
     default_timeout: Duration,
     reads: ReadMemory,
     admission: AdmissionQueue,
+    /// The latest requests and their common arrival time. They enter `admission` as one call.
+    arriving: Option<(Time, QueuedCall<(Time, IncomingRequest)>)>,
     /// The remaining time budget for new requests in this iteration.
     new_work_time: Duration,
     /// When the requests of disconnected frontend clients were last cancelled.
@@ -157,6 +161,7 @@ impl PendingRequests {
             default_timeout,
             reads: ReadMemory::new(response_bytes_max),
             admission: AdmissionQueue::default(),
+            arriving: None,
             new_work_time: NEW_WORK_TIME_MAX,
             swept_at: Time::default(),
             draining_since: None,
@@ -188,7 +193,8 @@ impl PendingRequests {
     // ---- Admission ----
 
     /// Adds a request that arrived at `since`. Returns it if it is exempt from admission control,
-    /// and must start at once. Otherwise [`PendingRequests::poll`] returns it.
+    /// and must start at once. Otherwise [`PendingRequests::poll`] returns it. Consecutive
+    /// requests of a flow that arrived together share one admission.
     pub(crate) fn submit(
         &mut self,
         now: Time,
@@ -231,8 +237,22 @@ impl PendingRequests {
             return Some(incoming);
         };
         let cost = cost.with_frontend_time(origin.frontend_time);
-        self.admission.push(now, cost, (now, incoming));
+        match &mut self.arriving {
+            Some((arrived, call)) if *arrived == since && call.accepts(&cost) => {
+                call.add(cost, (now, incoming));
+            }
+            _ => {
+                self.queue_arriving();
+                self.arriving = Some((since, QueuedCall::new(now, cost, (now, incoming))));
+            }
+        }
         None
+    }
+
+    fn queue_arriving(&mut self) {
+        if let Some((_, call)) = self.arriving.take() {
+            self.admission.push(call);
+        }
     }
 
     /// Adds a request that the driver serves itself. It is excluded from the metrics and from its
@@ -282,6 +302,7 @@ impl PendingRequests {
 
     /// Admits or sheds the next queued request, or returns `None` if all must wait.
     pub(crate) fn poll(&mut self, now: Time) -> Option<Action> {
+        self.queue_arriving();
         loop {
             match self.admission.poll(now, !self.new_work_time.is_zero())? {
                 AdmissionDecision::Admitted((queued_at, incoming), permit) => {
