@@ -234,7 +234,7 @@ fn crdt_imports_follow_the_layers() {
 fn gateway_imports_follow_the_layers() {
     assert_layers("gateway", &[], &["shared", "http redis"]);
     let shared = &[
-        "backend listener min_rate resource_pool run_queue tls",
+        "backend call listener min_rate resource_pool run_queue tls",
         "access limits",
         "connections quotas",
         "notify",

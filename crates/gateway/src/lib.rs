@@ -61,7 +61,8 @@ pub use redis::{
     CommandCount, Outcome, RedisFrontend, RedisStats, SharedRedisState, pop_reply_bytes_max,
 };
 pub use shared::access::{AccessRules, REJECTION_DELAY, RouteScope};
-pub use shared::backend::{Backend, BoxFuture, Experiment, RequestSource, experiments_unsupported};
+pub use shared::backend::{Backend, BoxFuture, Experiment, experiments_unsupported};
+pub use shared::call::{BackendRequest, Call, RequestSource};
 pub use shared::connections::{ACCEPT_PAUSE, ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
 pub use shared::listener::Listener;

@@ -11,7 +11,7 @@ use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_client::Client;
 use quorate_client::internal::NodeDescription;
 use quorate_gateway::{
-    Backend, BoxFuture, Listener, MetricsFormat, NodeSet, Probe, SharedRedisState,
+    Backend, BoxFuture, Call, Listener, MetricsFormat, NodeSet, Probe, SharedRedisState,
 };
 use quorate_protocol::{Header, Principal, Rejection, Request, Response};
 use tokio::sync::{Notify, watch};
@@ -252,8 +252,8 @@ struct RemoteCluster {
 }
 
 impl Backend for RemoteCluster {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(async move {
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| async move {
             match self.client.get() {
                 Some(client) => client.forward(header, request).await,
                 None => Response::Rejected(Rejection::Recovering(

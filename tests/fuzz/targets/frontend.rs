@@ -14,8 +14,9 @@ use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use quorate_client::Client;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, SharedRedisState};
-use quorate_protocol::{Header, Request, Response};
+use quorate_gateway::{
+    AccessRules, Backend, BoxFuture, Call, Limits, RedisFrontend, SharedRedisState,
+};
 use quorate_redis::{Command, ExecutionMode};
 use quorate_testing::Cluster;
 use rand::rngs::StdRng;
@@ -43,8 +44,8 @@ struct MockBackend {
 }
 
 impl Backend for MockBackend {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(self.client.forward(header, request))
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| self.client.forward(header, request))
     }
 
     fn ready(&self) -> std::result::Result<(), String> {

@@ -246,15 +246,18 @@ impl Gateway {
         {
             options.session_bytes_max = Some(session::TOKEN_BYTES_MAX);
         }
-        let degraded_request = if params.degraded {
-            degraded::with_quorum_of_one(&request)
+        let retry = if params.degraded {
+            degraded::with_quorum_of_one(&request).map(|retry| Box::new((header.clone(), retry)))
         } else {
             None
         };
-        let (response, metadata) = self.send_once(header.clone(), request).await?;
-        match degraded_request {
-            Some(request) if degraded::is_quorum_failure(&response) => {
-                let (response, mut metadata) = self.send_once(header, request).await?;
+        let response = self.backend.call(header, request).await;
+        let (response, metadata) = self.open_response(response)?;
+        match retry {
+            Some(retry) if degraded::is_quorum_failure(&response) => {
+                let (header, request) = *retry;
+                let response = self.backend.call(header, request).await;
+                let (response, mut metadata) = self.open_response(response)?;
                 metadata.is_degraded = true;
                 Ok((response, metadata))
             }
@@ -262,12 +265,8 @@ impl Gateway {
         }
     }
 
-    async fn send_once(
-        &self,
-        header: Header,
-        request: Request,
-    ) -> Result<(Response, ResponseMetadata), Problem> {
-        let response = self.backend.call(header, request).await;
+    /// Separates a backend response from its metadata, and charges its values to the client.
+    fn open_response(&self, response: Response) -> Result<(Response, ResponseMetadata), Problem> {
         let (response, metadata) = split_metadata(response).map_err(|reason| {
             tracing::error!(why = reason, "failed to decode backend response");
             Problem::new(

@@ -1,5 +1,6 @@
 //! Role-based access control: checks each store request against the token of its client.
 
+use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
-use super::backend::{Backend, Experiment, RequestSource, unix_time};
+use super::backend::{Backend, BoxFuture, Experiment, unix_time};
+use super::call::{BackendRequest, Call, RequestSource};
 use super::resource_pool::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 use super::run_queue::{self, InFlightGuard};
 
@@ -83,8 +85,28 @@ pub(crate) struct RestrictedBackend {
     /// Limits the requests in flight at the backend, across all clients.
     requests: Arc<ResourcePool>,
     client: Option<ClientAddress>,
-    prefers_backpressure: bool,
+    flow: Flow,
     protocol: Protocol,
+}
+
+/// The authorized requests of a call that has not been sent.
+#[derive(Default)]
+struct OpenCall {
+    /// The sender's credential, which is looked up once per call.
+    credential: Option<Arc<Credential>>,
+    requests: Vec<BackendRequest>,
+}
+
+/// Returns the flow of a client, which is identified by its credential or else by its address.
+fn flow_of(
+    sender: Option<&RequestCredential>,
+    client: Option<ClientAddress>,
+    prefers_backpressure: bool,
+) -> Flow {
+    match sender {
+        Some(sender) => Flow::for_client(&*sender.name, prefers_backpressure),
+        None => Flow::for_client(&client, prefers_backpressure),
+    }
 }
 
 impl RestrictedBackend {
@@ -95,7 +117,7 @@ impl RestrictedBackend {
             sender: None,
             requests,
             client: None,
-            prefers_backpressure: false,
+            flow: flow_of(None, None, false),
             protocol: Protocol::Http,
         }
     }
@@ -104,7 +126,7 @@ impl RestrictedBackend {
     /// [`Flow::prefers_backpressure`].
     pub(crate) fn for_redis(mut self) -> Self {
         self.protocol = Protocol::Redis;
-        self.prefers_backpressure = true;
+        self.flow.prefers_backpressure = true;
         self
     }
 
@@ -115,18 +137,18 @@ impl RestrictedBackend {
         client: Option<ClientAddress>,
     ) -> Self {
         RestrictedBackend {
+            backend: Arc::clone(&self.backend),
+            flow: flow_of(sender.as_ref(), client, self.flow.prefers_backpressure),
             sender,
+            requests: Arc::clone(&self.requests),
             client,
-            ..self.clone()
+            protocol: self.protocol,
         }
     }
 
     /// Returns a handle with a different credential and the same client address.
     pub(crate) fn with_sender(&self, sender: Option<RequestCredential>) -> Self {
-        RestrictedBackend {
-            sender,
-            ..self.clone()
-        }
+        self.for_client(sender, self.client)
     }
 
     /// Returns the time since the Unix epoch, with the backend's clock correction.
@@ -208,69 +230,110 @@ impl RestrictedBackend {
         })
     }
 
-    fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Rejection> {
-        let Some(credential) = self.credential()? else {
-            return Ok(());
-        };
-        let checked = credential.authorize(header, request);
-        checked.inspect_err(|rejection| self.actor().request_rejected(request, rejection))
+    /// Authorizes and executes a request. The request starts at once, so that the future, which
+    /// every caller moves and stores, need not hold it.
+    pub(crate) fn call(
+        &self,
+        header: Header,
+        request: Request,
+    ) -> impl Future<Output = Response> + Send {
+        let mut call = OpenCall::default();
+        let response = self.add_to_call(&mut call, header, request);
+        let execution = self.send_call(call);
+        async move {
+            if let Some(execution) = execution {
+                execution.await;
+            }
+            response.await
+        }
     }
 
-    /// Authorizes and executes a request.
-    pub(crate) async fn call(&self, mut header: Header, request: Request) -> Response {
-        if let Err(rejection) = self.authorize(&mut header, &request) {
-            return Response::Rejected(rejection);
+    /// Adds a request to a call, unless it is rejected. Returns the future of its response.
+    fn add_to_call<'a>(
+        &'a self,
+        call: &mut OpenCall,
+        mut header: Header,
+        request: Request,
+    ) -> impl Future<Output = Response> + Send + use<'a> {
+        let admitted = self.admit(call, &mut header, &request).map(|permit| {
+            let audit = self.actor().begin(&request);
+            let (request, response) = BackendRequest::new(header, request);
+            call.requests.push(request);
+            (response, audit, (permit, self.mark_in_flight()))
+        });
+        async move {
+            // If the client disconnects, this future is dropped, which releases the guards.
+            let (response, audit, _guards) = match admitted {
+                Ok(admitted) => admitted,
+                Err(rejection) => return Response::Rejected(rejection),
+            };
+            let mut response = response.await;
+            if let Response::Status(status) = &mut response {
+                status.redact_keys(|bucket| self.allows_reads(bucket));
+            }
+            if let Some(entry) = audit {
+                entry.finish(&response);
+            } else if let Response::Rejected(Rejection::PermissionDenied(reason)) = &response {
+                self.actor().authorization_failed("request", reason);
+            }
+            response
+        }
+    }
+
+    /// Checks a request against the sender's token and request limit.
+    fn admit(
+        &self,
+        call: &mut OpenCall,
+        header: &mut Header,
+        request: &Request,
+    ) -> Result<ResourcePermit, Rejection> {
+        if call.credential.is_none() {
+            call.credential = self.credential()?;
+        }
+        if let Some(credential) = &call.credential {
+            let checked = credential.authorize(header, request);
+            checked.inspect_err(|rejection| self.actor().request_rejected(request, rejection))?;
         }
         self.backend
-            .attribute(self.credential_name(), &mut header, &request);
+            .attribute(self.credential_name(), header, request);
         // Exempt status requests from the request limit, so that an overloaded node still responds
         // to them.
         let is_status = matches!(
             request,
             Request::Status | Request::Layouts | Request::Describe
         );
-        // If the client disconnects, this future is dropped, which releases the permit.
         let mut permit = self.new_permit(&self.requests);
         if !is_status && !permit.grow(1) {
             self.backend.count_shed();
             self.actor()
-                .request_rejected(&request, &Rejection::Overloaded);
-            return Response::Rejected(Rejection::Overloaded);
+                .request_rejected(request, &Rejection::Overloaded);
+            return Err(Rejection::Overloaded);
         }
-        let origin = RequestSource {
-            flow: self.flow(),
-            frontend_time: run_queue::take_response_time(),
-        };
-        let _in_flight = run_queue::mark_in_flight(origin.flow);
-        let audit = self.actor().begin(&request);
-        let mut response = self.backend.call_for(origin, header, request).await;
-        if let Response::Status(status) = &mut response {
-            status.redact_keys(|bucket| self.allows_reads(bucket));
-        }
-        if let Some(entry) = audit {
-            entry.finish(&response);
-        } else if let Response::Rejected(Rejection::PermissionDenied(reason)) = &response {
-            self.actor().authorization_failed("request", reason);
-        }
-        response
+        Ok(permit)
     }
 
-    fn flow(&self) -> Flow {
-        match &self.sender {
-            Some(sender) => Flow::for_client(&*sender.name, self.prefers_backpressure),
-            None => Flow::for_client(&self.client, self.prefers_backpressure),
+    /// Passes a call to the backend, unless it is empty.
+    fn send_call(&self, call: OpenCall) -> Option<BoxFuture<'_, ()>> {
+        let requests = call.requests;
+        if requests.is_empty() {
+            return None;
         }
+        let origin = RequestSource {
+            flow: self.flow,
+            frontend_time: run_queue::take_response_time(),
+        };
+        Some(self.backend.call(Call { origin, requests }))
     }
 
     /// Marks the current task as having a request in flight, until the guard is dropped.
     pub(crate) fn mark_in_flight(&self) -> InFlightGuard {
-        run_queue::mark_in_flight(self.flow())
+        run_queue::mark_in_flight(self.flow)
     }
 
     /// Admission control for a read or write whose body has not been read yet. Returns `None` if
     /// the request is shed.
     pub(crate) async fn begin_or_shed(&self) -> Option<InFlightGuard> {
-        let flow = self.flow();
+        let flow = self.flow;
         if !run_queue::should_shed(flow) {
             if !self.backend.would_shed(flow) {
                 return Some(self.mark_in_flight());

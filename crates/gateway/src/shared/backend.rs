@@ -10,41 +10,25 @@ use quorate_protocol::{Flow, Header, MissingResource, Rejection, Request, Respon
 use quorate_ring::Layout;
 use serde::{Deserialize, Serialize};
 
+use super::call::{BackendRequest, Call, RequestSource};
+
 /// A boxed future that can be sent between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// The client of a request, for fair queueing.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RequestSource {
-    /// The fair-queueing flow to which the client's requests belong.
-    pub flow: Flow,
-    /// The time that the frontend has spent on the client's connection since its previous request,
-    /// for example to encode the response.
-    pub frontend_time: Duration,
-}
 
 /// Executes requests. Implemented by an in-process node and by a client of a remote cluster.
 ///
 /// The gateway uses a trait object rather than a type parameter, to avoid compiling all its code
 /// once per backend.
 pub trait Backend: Send + Sync + 'static {
-    /// Executes the request and returns its response.
+    /// Executes the requests of a call, and sends each response as soon as it is ready. The caller
+    /// polls the returned future while it waits for a response. That future may end earlier, if the
+    /// backend has passed the requests on.
     ///
-    /// The backend must respond within the header's `timeout_ms` (0 means the backend's default),
+    /// The backend must respond within each header's `timeout_ms` (0 means the backend's default),
     /// because the gateway has no timer of its own. If the HTTP client disconnects, the gateway
-    /// drops the future. The backend should then cancel the request, which might otherwise wait for
-    /// minutes.
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response>;
-
-    /// Like [`Backend::call`], for a backend with fair queueing among its clients.
-    fn call_for(
-        &self,
-        _origin: RequestSource,
-        header: Header,
-        request: Request,
-    ) -> BoxFuture<'_, Response> {
-        self.call(header, request)
-    }
+    /// closes the response channels. The backend should then cancel the requests, which might
+    /// otherwise wait for minutes.
+    fn call(&self, call: Call) -> BoxFuture<'_, ()>;
 
     /// Whether the backend would shed a read or a write of this flow. The gateway then sheds it
     /// before it reads the body.
@@ -104,6 +88,19 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Receives the status of every response, for metrics.
     fn record_response_status(&self, _status: u16) {}
+}
+
+impl dyn Backend {
+    /// Executes a request that belongs to no client.
+    pub async fn call_one(&self, header: Header, request: Request) -> Response {
+        let (request, response) = BackendRequest::new(header, request);
+        let call = Call {
+            origin: RequestSource::default(),
+            requests: vec![request],
+        };
+        self.call(call).await;
+        response.await
+    }
 }
 
 /// The simulated failures of a cluster.

@@ -1,6 +1,6 @@
 //! Code shared by both protocols. Nothing here imports `http` or `redis`.
 //!
-//! - `backend` is the interface to the store, and `access` authorizes each request.
+//! - `backend` is the interface to the store, and takes a `call`. `access` authorizes each request.
 //! - `listener`, `connections`, `tls` and `min_rate` accept and supervise connections.
 //! - `limits` defines a frontend's limits. `resource_pool` divides them among clients, and `quotas`
 //!   enforces per-credential rate limits.
@@ -8,6 +8,7 @@
 
 pub(crate) mod access;
 pub(crate) mod backend;
+pub(crate) mod call;
 pub(crate) mod connections;
 pub(crate) mod limits;
 pub(crate) mod listener;

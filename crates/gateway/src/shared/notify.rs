@@ -27,7 +27,7 @@ pub(crate) fn new_cluster_client(backend: &Arc<dyn Backend>) -> Arc<ClusterClien
     let backend = Arc::clone(backend);
     ClusterClient::new(move |header, request| {
         let backend = Arc::clone(&backend);
-        async move { backend.call(header, request).await }
+        async move { backend.call_one(header, request).await }
     })
 }
 

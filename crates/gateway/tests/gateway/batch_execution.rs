@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream};
 use axum::http::Request as HttpRequest;
 use futures_util::StreamExt as _;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, Router, router};
-use quorate_protocol::{Header, Rejection, Request, Response};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Call, Limits, Router, router};
+use quorate_protocol::{Rejection, Response};
 use serde_json::{Value as Json, json};
 use tokio::sync::oneshot;
 use tower::ServiceExt as _;
@@ -22,12 +22,14 @@ struct BlockingStore {
 }
 
 impl Backend for BlockingStore {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        let (release, released) = oneshot::channel();
-        self.held.lock().unwrap().push(release);
-        Box::pin(async move {
-            let _ = released.await;
-            self.store.call(header, request).await
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| {
+            let (release, released) = oneshot::channel();
+            self.held.lock().unwrap().push(release);
+            async move {
+                let _ = released.await;
+                self.store.execute(header, request).await
+            }
         })
     }
 

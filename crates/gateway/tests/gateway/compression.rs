@@ -10,8 +10,8 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{Header, Listing, Request, Response};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Call, Limits, router};
+use quorate_protocol::{Listing, Request, Response};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::oneshot;
 use tokio_util::io::StreamReader;
@@ -245,8 +245,8 @@ async fn unfinished_bodies_count_with_their_decompressed_size() {
 struct StalledListingStore;
 
 impl Backend for StalledListingStore {
-    fn call(&self, _header: Header, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(async move {
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|_header, request| async move {
             let Request::List(list) = request else {
                 panic!("{request:?}");
             };

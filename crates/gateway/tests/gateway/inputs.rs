@@ -10,7 +10,8 @@ use axum::body::Body;
 use axum::http::{Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_gateway::{
-    AccessRules, Backend, BoxFuture, Experiment, Limits, MetricsFormat, NodeSet, Probe, router,
+    AccessRules, Backend, BoxFuture, Call, Experiment, Limits, MetricsFormat, NodeSet, Probe,
+    router,
 };
 use quorate_protocol::{Header, Quorum, Rejection, Request, Response};
 use serde_json::{Value as Json, json};
@@ -243,8 +244,8 @@ fn needs(method: &str, template: &str) -> Vec<Vec<Input>> {
 struct Cluster(Store);
 
 impl Backend for Cluster {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        self.0.call(header, request)
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        self.0.call(call)
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_access::Role;
 use quorate_gateway::{
-    AccessRules, Backend, BoxFuture, Limits, RedisFrontend, RedisStats, SharedRedisState,
+    AccessRules, Backend, BoxFuture, Call, Limits, RedisFrontend, RedisStats, SharedRedisState,
 };
 use quorate_protocol::{
     BucketAction, BucketRequest, Consistency, Header, KeyResponse, MissingBucketCause,
@@ -121,7 +121,7 @@ pub(crate) async fn script_database(store: &Store, consistency: Consistency) {
     let bucket = "redis-0".to_owned();
     let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });
-    let Response::Bucket(mut bucket) = store.call(Header::default(), show).await else {
+    let Response::Bucket(mut bucket) = store.execute(Header::default(), show).await else {
         panic!("the store shows every bucket");
     };
     (bucket.created, bucket.kind) = (true, "redis".to_owned());
@@ -148,7 +148,7 @@ async fn without_database(accepts_writes: bool) -> Frontend {
     let bucket = "redis-0".to_owned();
     let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });
-    let Response::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
+    let Response::Bucket(mut bucket) = frontend.store.execute(Header::default(), show).await else {
         panic!("the store shows every bucket");
     };
     (bucket.created, bucket.accepts_writes) = (false, accepts_writes);
@@ -401,19 +401,21 @@ struct OneElement {
 }
 
 impl Backend for OneElement {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        let Request::Write(write) = &request else {
-            return self.store.call(header, request);
-        };
-        let mut element = self.element.lock().unwrap();
-        let size = element.size() as u64;
-        let limit = write.options.response_bytes_max.unwrap().into();
-        Box::pin(std::future::ready(if size > limit {
-            Response::Rejected(Rejection::TooLarge { size, limit })
-        } else {
-            let popped = std::mem::replace(&mut *element, Reply::Nil);
-            Response::Keys(vec![KeyResponse::Replies(Reply::encode(&[popped]))])
-        }))
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| async move {
+            let Request::Write(write) = &request else {
+                return self.store.execute(header, request).await;
+            };
+            let mut element = self.element.lock().unwrap();
+            let size = element.size() as u64;
+            let limit = write.options.response_bytes_max.unwrap().into();
+            if size > limit {
+                Response::Rejected(Rejection::TooLarge { size, limit })
+            } else {
+                let popped = std::mem::replace(&mut *element, Reply::Nil);
+                Response::Keys(vec![KeyResponse::Replies(Reply::encode(&[popped]))])
+            }
+        })
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -451,12 +453,12 @@ async fn a_pop_without_reply_memory_leaves_its_element() {
 struct ReadOnly(Store);
 
 impl Backend for ReadOnly {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(async move {
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| async move {
             match request {
                 Request::Write(_) => Response::Rejected(Rejection::PermissionDenied("no".into())),
                 Request::Get(_) => KeyResponse::Absent.into(),
-                other => self.0.call(header, other).await,
+                other => self.0.execute(header, other).await,
             }
         })
     }

@@ -10,8 +10,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_access::{AuthError, Credential, Role, TokenHash};
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisFrontend, SharedRedisState};
-use quorate_protocol::{Consistency, Header, KeyResponse, Rejection, Request, Response};
+use quorate_gateway::{
+    AccessRules, Backend, BoxFuture, Call, Limits, RedisFrontend, SharedRedisState,
+};
+use quorate_protocol::{Consistency, KeyResponse, Rejection, Request, Response};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
@@ -74,8 +76,8 @@ impl HoldingBackend {
 }
 
 impl Backend for HoldingBackend {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(async move {
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| async move {
             match request {
                 Request::Write(write) => {
                     let keys: Vec<&str> = write.keys.iter().map(|key| &*key.key).collect();
@@ -85,7 +87,7 @@ impl Backend for HoldingBackend {
                     self.hold(&["read"], KeyResponse::Absent.into()).await
                 }
                 Request::Get(_) => KeyResponse::Absent.into(),
-                other => self.store.call(header, other).await,
+                other => self.store.execute(header, other).await,
             }
         })
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_access::{AuthError, Credential, TokenHash};
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Call, Limits, router};
 use quorate_protocol::{Flow, Header, Request, Response};
 
 use crate::common::{Store, TestGateway, quorum_timeout, ready_node};
@@ -20,8 +20,8 @@ struct OverloadedStore {
 }
 
 impl Backend for OverloadedStore {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        self.store.call(header, request)
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        self.store.call(call)
     }
 
     fn would_shed(&self, _flow: Flow) -> bool {

@@ -8,10 +8,9 @@ use crate::common::ready_node;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Call, Limits, router};
 use quorate_protocol::{
-    Header, KeyContent, KeyResponse, LiveValue, Rejection, Request, Response, SessionResponse,
-    Value,
+    KeyContent, KeyResponse, LiveValue, Rejection, Request, Response, SessionResponse, Value,
 };
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
@@ -23,20 +22,24 @@ const STREAMS: usize = 200;
 struct ConstantStore;
 
 impl Backend for ConstantStore {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        let value = LiveValue {
-            dot: "1".to_owned(),
-            value: Value::new(vec![0; VALUE_BYTES]),
-            expires_ms: None,
-        };
-        let siblings = vec![value];
-        let context = Bytes::new();
-        let found = KeyResponse::Found(KeyContent::Values { siblings, context }).into();
-        Box::pin(std::future::ready(match (request, header.session) {
-            (Request::Get(_), None) => found,
-            (Request::Get(_), _) => Response::InSession(SessionResponse::new(&found, Bytes::new())),
-            _ => Response::Rejected(Rejection::NO_NODE),
-        }))
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| {
+            let value = LiveValue {
+                dot: "1".to_owned(),
+                value: Value::new(vec![0; VALUE_BYTES]),
+                expires_ms: None,
+            };
+            let siblings = vec![value];
+            let context = Bytes::new();
+            let found = KeyResponse::Found(KeyContent::Values { siblings, context }).into();
+            std::future::ready(match (request, header.session) {
+                (Request::Get(_), None) => found,
+                (Request::Get(_), _) => {
+                    Response::InSession(SessionResponse::new(&found, Bytes::new()))
+                }
+                _ => Response::Rejected(Rejection::NO_NODE),
+            })
+        })
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! Hands each keyed request of a node's frontends to the colocated node that has the key.
 //!
 //! The frontend authorizes, audits and orders the request. That node admits and coordinates it,
-//! as if it came from its own frontend.
+//! as if it came from its own frontend. A call becomes one call per node.
 //!
 //! *Invariant:* a write goes to a second node only after the first has rejected it, so it is never
 //! applied twice.
@@ -9,15 +9,19 @@
 //! *Invariant:* a node that is not ready hands over nothing. It may have missed the revocation of
 //! a token, which must not give access to a healthy node.
 
+use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_gateway::{
-    Backend, BoxFuture, Experiment, REJECTION_DELAY, RequestSource, experiments_unsupported,
+    Backend, BackendRequest, BoxFuture, Call, Experiment, REJECTION_DELAY, RequestSource,
+    experiments_unsupported,
 };
 use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response};
+use tokio::sync::oneshot;
 
 use super::slots::NodeSlot;
 use crate::node::handle::NodeHandle;
@@ -57,64 +61,102 @@ impl RoutingBackend {
         (is_same_cluster && knows_bucket && target.is_available()).then_some(target)
     }
 
-    /// Executes a keyed request on the node of this machine that should coordinate it.
-    async fn route(&self, origin: RequestSource, header: Header, request: Request) -> Response {
-        let key = request.target();
-        let target = key.and_then(|(bucket, key)| self.node_for(bucket, key));
-        let coordinator = target.as_ref().unwrap_or(&self.own);
-        // The gateway could not shed the request before it knew the key.
-        if !origin.flow.prefers_backpressure && coordinator.saturated_flows.contains(origin.flow) {
-            coordinator.metrics.record_early_shed();
-            tokio::time::sleep(REJECTION_DELAY).await;
-            return Response::Rejected(Rejection::Overloaded);
+    /// Splits a call among the nodes of this machine that should coordinate its requests.
+    async fn route(&self, call: Call) {
+        let origin = call.origin;
+        let mut by_node: Vec<(Arc<NodeHandle>, Vec<BackendRequest>)> = Vec::new();
+        let mut hand_overs = Vec::new();
+        let mut shed = Vec::new();
+        for mut item in call.requests {
+            let key = item.request.target();
+            let target = key.and_then(|(bucket, key)| self.node_for(bucket, key));
+            let node = target.as_ref().unwrap_or(&self.own);
+            // The gateway could not shed the request before it knew the key.
+            let may_shed = key.is_some() && !origin.flow.prefers_backpressure;
+            if may_shed && node.saturated_flows.contains(origin.flow) {
+                node.metrics.record_early_shed();
+                shed.push(item);
+                continue;
+            }
+            if let Some(target) = &target {
+                hand_overs.push(self.hand_over(Arc::clone(target), origin, &mut item));
+            }
+            match by_node
+                .iter_mut()
+                .find(|(other, _)| Arc::ptr_eq(other, node))
+            {
+                Some((_, requests)) => requests.push(item),
+                None => by_node.push((Arc::clone(node), vec![item])),
+            }
         }
-        match &target {
-            Some(target) => self.hand_over(target, origin, header, request).await,
-            None => self.own.submit(header, request, Some(origin)).await,
+        for (node, requests) in by_node {
+            let mut origin = origin;
+            // The frontend's time was spent on this thread, so it is no load on another node.
+            if !Arc::ptr_eq(&node, &self.own) {
+                origin.frontend_time = Duration::ZERO;
+            }
+            node.submit(Some(origin), requests);
         }
+        tokio::join!(join_all(hand_overs), reject_after_delay(shed));
     }
 
-    /// Executes a request on a colocated node. If that fails and the request certainly had no
-    /// effect, executes it on this node.
-    async fn hand_over(
-        &self,
-        target: &NodeHandle,
+    /// Prepares a request for a colocated node, and returns the future that relays its response. If
+    /// that node fails and the request certainly had no effect, this node executes it.
+    fn hand_over<'a>(
+        &'a self,
+        target: Arc<NodeHandle>,
         origin: RequestSource,
-        mut header: Header,
-        request: Request,
-    ) -> Response {
-        let _in_flight = self.own.count_hand_over();
-        if header.timeout_ms == 0 {
-            header.timeout_ms = self.own.routes.borrow().default_timeout.as_millis() as u32;
+        item: &mut BackendRequest,
+    ) -> impl Future<Output = ()> + use<'a> {
+        let in_flight = self.own.count_hand_over();
+        if item.header.timeout_ms == 0 {
+            item.header.timeout_ms = self.own.routes.borrow().default_timeout.as_millis() as u32;
         }
-        let deadline = Instant::now() + Duration::from_millis(header.timeout_ms.into());
-        // The frontend's time was spent on this thread, so it is no load on the other node.
-        let remote = RequestSource {
-            frontend_time: Duration::ZERO,
-            ..origin
+        let deadline = Instant::now() + Duration::from_millis(item.header.timeout_ms.into());
+        let (relay, response) = oneshot::channel();
+        let mut kept = BackendRequest {
+            header: item.header.clone(),
+            request: item.request.clone(),
+            response_to: std::mem::replace(&mut item.response_to, relay),
         };
-        let response = tokio::select! {
-            biased;
-            response = target.try_submit(header.clone(), request.clone(), Some(remote)) => {
-                response
+        async move {
+            let _in_flight = in_flight;
+            let response = tokio::select! {
+                biased;
+                response = response => response.ok(),
+                () = kept.response_to.closed() => return,
+                () = wait_until_lost(&target, deadline + RESPONSE_TIME_MAX) => None,
+            };
+            let is_write = kept.request.is_write();
+            let may_retry = match &response {
+                // This node would only add load, or find the same replicas missing.
+                Some(Response::Rejected(Rejection::Overloaded | Rejection::Unavailable { .. })) => {
+                    false
+                }
+                Some(response) => response.may_succeed_elsewhere(),
+                None => !is_write,
+            };
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            kept.header.timeout_ms = remaining.as_millis() as u32;
+            if may_retry && kept.header.timeout_ms > 0 {
+                let origin = RequestSource {
+                    frontend_time: Duration::ZERO,
+                    ..origin
+                };
+                return self.own.submit(Some(origin), vec![kept]);
             }
-            () = wait_until_lost(target, deadline + RESPONSE_TIME_MAX) => None,
-        };
-        let may_retry = match &response {
-            // This node would only add load, or find the same replicas missing.
-            Some(Response::Rejected(Rejection::Overloaded | Rejection::Unavailable { .. })) => {
-                false
-            }
-            Some(response) => response.may_succeed_elsewhere(),
-            None => !request.is_write(),
-        };
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        header.timeout_ms = remaining.as_millis() as u32;
-        if may_retry && header.timeout_ms > 0 {
-            return self.own.submit(header, request, Some(origin)).await;
+            let unknown = QuorumTimeout::no_response(kept.header.timeout_ms == 0, is_write);
+            kept.respond(response.unwrap_or(Response::QuorumTimeout(unknown)));
         }
-        let unknown = QuorumTimeout::no_response(header.timeout_ms == 0, request.is_write());
-        response.unwrap_or(Response::QuorumTimeout(unknown))
+    }
+}
+
+async fn reject_after_delay(shed: Vec<BackendRequest>) {
+    if !shed.is_empty() {
+        tokio::time::sleep(REJECTION_DELAY).await;
+    }
+    for request in shed {
+        request.respond(Response::Rejected(Rejection::Overloaded));
     }
 }
 
@@ -138,21 +180,12 @@ async fn wait_until_lost(target: &NodeHandle, deadline: Instant) {
 }
 
 impl Backend for RoutingBackend {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        self.call_for(RequestSource::default(), header, request)
-    }
-
-    fn call_for(
-        &self,
-        origin: RequestSource,
-        header: Header,
-        request: Request,
-    ) -> BoxFuture<'_, Response> {
-        if request.target().is_some() && self.hands_over() {
-            Box::pin(self.route(origin, header, request))
-        } else {
-            Box::pin(self.own.submit(header, request, Some(origin)))
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        if self.hands_over() {
+            return Box::pin(self.route(call));
         }
+        self.own.submit(Some(call.origin), call.requests);
+        Box::pin(std::future::ready(()))
     }
 
     fn would_shed(&self, flow: Flow) -> bool {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use quorate_gateway::{Backend, MetricsFormat, RequestSource};
+use quorate_gateway::{Backend, BackendRequest, Call, MetricsFormat, RequestSource};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_rocks::RocksEngine;
@@ -187,8 +187,13 @@ fn call(backend: &RoutingBackend, flow: Flow, key: &str, timeout_ms: u32) -> Res
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let response =
-        async { tokio::time::timeout(BOUND, backend.call_for(origin, header, request)).await };
+    let (request, response) = BackendRequest::new(header, request);
+    let requests = vec![request];
+    let response = async {
+        backend.call(Call { origin, requests }).await;
+        response.await
+    };
+    let response = async { tokio::time::timeout(BOUND, response).await };
     runtime
         .unwrap()
         .block_on(response)

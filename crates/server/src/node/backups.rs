@@ -243,10 +243,7 @@ async fn back_up_if_due(
 }
 
 async fn fetch_local_layout(node: &NodeHandle) -> Option<Layout> {
-    match node
-        .submit(Header::default(), Request::Describe, None)
-        .await
-    {
+    match node.execute(Header::default(), Request::Describe).await {
         Response::Described(description) => serde_json::from_slice(&description.layout).ok(),
         _ => None,
     }
@@ -284,7 +281,7 @@ impl InProcessTransport for LocalClient {
         let node = self.node.clone();
         tokio::spawn(async move {
             // Ignore send errors, because the client may have stopped waiting.
-            let _ = response.send(node.submit(header, request, None).await);
+            let _ = response.send(node.execute(header, request).await);
         });
         Ok(())
     }

@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorate_gateway::RequestSource;
+use quorate_gateway::{BackendRequest, RequestSource};
 use quorate_gossip::Member;
-use quorate_protocol::{Header, Rejection, Request, Response};
+use quorate_protocol::{Rejection, Response};
 use quorate_ring::NodeId;
 use quorate_storage::CommitEvent;
 use quorate_transport::{CloseReason, Identity, Sender};
+use tokio::sync::mpsc::error::SendError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The maximum number of frontend requests in the queue. The driver empties the queue in each
 /// iteration, so the queue is this long only if the driver is far behind. Further requests are
@@ -80,8 +81,8 @@ pub(crate) enum Event {
     Commit(CommitEvent),
     /// Storage has prefetched rows that the sans-I/O node is waiting for.
     Prefetched,
-    /// A request from an HTTP or Redis client, or an internal request from the node itself.
-    Frontend(Box<FrontendRequest>),
+    /// Requests from an HTTP or Redis client, or an internal request from the node itself.
+    Frontend(FrontendCall),
     /// A dialled node has rejected this node as revoked.
     RejectedAsRevoked,
     /// A process has failed the verification of its address.
@@ -126,46 +127,45 @@ impl Event {
     /// Returns when a request or message arrived, or `None` for other events.
     pub(crate) fn arrival_time(&self) -> Option<Instant> {
         match self {
-            Event::Frontend(request) => Some(request.since),
+            Event::Frontend(call) => Some(call.since),
             Event::Frames(_, _, since, _) => Some(*since),
             _ => None,
         }
     }
 }
 
-/// A request from a frontend, with the channel for its response.
+/// The requests of one [call](quorate_gateway::Call) from a frontend.
 #[derive(Debug)]
-pub(crate) struct FrontendRequest {
-    /// When the request arrived.
+pub(crate) struct FrontendCall {
+    /// When the call arrived.
     pub(crate) since: Instant,
-    pub(crate) header: Header,
-    pub(crate) request: Request,
-    pub(crate) response_to: oneshot::Sender<Response>,
-    /// `None` if the node itself sends the request, to read the credentials. The metrics do not
-    /// count such requests. They are accepted even if the queue is full, because an overloaded node
-    /// must still learn which credentials were revoked.
+    pub(crate) requests: Vec<BackendRequest>,
+    /// `None` if the node itself sends a request, to read the credentials. The metrics do not count
+    /// such requests. They are accepted even if the queue is full, because an overloaded node must
+    /// still learn which credentials were revoked.
     pub(crate) origin: Option<RequestSource>,
-    /// Dropping it decrements the number of waiting requests.
-    pub(crate) _slot: FrontendSlot,
+    pub(crate) _slots: FrontendSlots,
 }
 
-impl FrontendRequest {
-    /// Responds that the node is not running, and that the request had no effect.
+impl FrontendCall {
+    /// Responds that the node is not running, and that the requests had no effect.
     pub(crate) fn reject_as_draining(self) {
-        // Ignore send errors, because the client may have disconnected.
-        let _ = self
-            .response_to
-            .send(Response::Rejected(Rejection::Draining));
+        for request in self.requests {
+            request.respond(Response::Rejected(Rejection::Draining));
+        }
     }
 }
 
-/// Counts one waiting request until it is dropped.
+/// Counts the requests of a call as waiting, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct FrontendSlot(Arc<AtomicUsize>);
+pub(crate) struct FrontendSlots {
+    waiting: Arc<AtomicUsize>,
+    count: usize,
+}
 
-impl Drop for FrontendSlot {
+impl Drop for FrontendSlots {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.waiting.fetch_sub(self.count, Ordering::Relaxed);
     }
 }
 
@@ -204,6 +204,13 @@ impl EventSender {
         self.queue.send(event).is_ok()
     }
 
+    /// Adds a call, or rejects it if the driver has ended.
+    pub(crate) fn push_call(&self, call: FrontendCall) {
+        if let Err(SendError(Event::Frontend(call))) = self.queue.send(Event::Frontend(call)) {
+            call.reject_as_draining();
+        }
+    }
+
     /// Returns an identifier for a new connection.
     pub(crate) fn next_connection_id(&self) -> ConnectionId {
         ConnectionId(self.connections.fetch_add(1, Ordering::Relaxed))
@@ -223,11 +230,16 @@ impl EventSender {
         self.push(Event::Frames(id, frames, since, room))
     }
 
-    /// Reserves a queue slot for a frontend request, or returns `None` if too many are waiting. An
-    /// exempt request always gets a slot.
-    pub(crate) fn reserve_frontend_slot(&self, is_exempt: bool) -> Option<FrontendSlot> {
-        let slot = FrontendSlot(self.frontend_waiting.clone());
-        let before = self.frontend_waiting.fetch_add(1, Ordering::Relaxed);
-        (is_exempt || before < FRONTEND_WAITING_MAX).then_some(slot)
+    /// Reserves queue slots for the requests of a call, or returns `None` if too many are waiting.
+    /// An exempt call always gets its slots.
+    pub(crate) fn reserve_frontend_slots(
+        &self,
+        count: usize,
+        is_exempt: bool,
+    ) -> Option<FrontendSlots> {
+        let waiting = Arc::clone(&self.frontend_waiting);
+        let before = waiting.fetch_add(count, Ordering::Relaxed);
+        let slots = FrontendSlots { waiting, count };
+        (is_exempt || before < FRONTEND_WAITING_MAX).then_some(slots)
     }
 }

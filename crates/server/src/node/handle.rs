@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_gateway::RequestSource;
-use quorate_protocol::{Header, QuorumTimeout, Rejection, Request, Response};
+use quorate_gateway::{BackendRequest, RequestSource};
+use quorate_protocol::{Header, Rejection, Request, Response};
 use quorate_ring::ClusterId;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
-use super::event::{Event, EventSender, FrontendRequest};
+use super::event::{EventSender, FrontendCall};
 use super::routes::Routes;
 use super::saturated_flows::SaturatedFlows;
 use crate::clients::access::CredentialCache;
@@ -73,45 +73,33 @@ impl NodeHandle {
         }
     }
 
-    /// Submits a request to the driver, and waits for the response. `origin` is `None` for the
-    /// node's internal requests.
-    pub(crate) async fn submit(
-        &self,
-        header: Header,
-        request: Request,
-        origin: Option<RequestSource>,
-    ) -> Response {
-        // If the node shuts down before it responds, the outcome is unknown.
-        let unknown = QuorumTimeout::no_response(false, request.is_write());
-        let response = self.try_submit(header, request, origin).await;
-        response.unwrap_or(Response::QuorumTimeout(unknown))
+    /// Executes an internal request of the node.
+    pub(crate) async fn execute(&self, header: Header, request: Request) -> Response {
+        let (request, response) = BackendRequest::new(header, request);
+        self.submit(None, vec![request]);
+        response.await
     }
 
-    /// Like [`NodeHandle::submit`], but returns `None` if the node stops without a response.
-    pub(crate) async fn try_submit(
-        &self,
-        header: Header,
-        request: Request,
-        origin: Option<RequestSource>,
-    ) -> Option<Response> {
-        let is_exempt = origin.is_none() || matches!(request, Request::Status);
-        let Some(slot) = self.events.reserve_frontend_slot(is_exempt) else {
-            self.metrics.record_early_shed();
-            return Some(Response::Rejected(Rejection::Overloaded));
+    /// Queues requests for the driver, as one event. `origin` is `None` for internal requests.
+    pub(crate) fn submit(&self, origin: Option<RequestSource>, requests: Vec<BackendRequest>) {
+        let is_status = |item: &BackendRequest| matches!(item.request, Request::Status);
+        let is_exempt = origin.is_none() || requests.iter().all(is_status);
+        let Some(slots) = self
+            .events
+            .reserve_frontend_slots(requests.len(), is_exempt)
+        else {
+            for request in requests {
+                self.metrics.record_early_shed();
+                request.respond(Response::Rejected(Rejection::Overloaded));
+            }
+            return;
         };
-        let (response_to, response) = oneshot::channel();
-        let message = FrontendRequest {
+        self.events.push_call(FrontendCall {
             since: Instant::now(),
-            header,
-            request,
-            response_to,
+            requests,
             origin,
-            _slot: slot,
-        };
-        if !self.events.push(Event::Frontend(Box::new(message))) {
-            return Some(Response::Rejected(Rejection::Draining));
-        }
-        response.await.ok()
+            _slots: slots,
+        });
     }
 
     /// Records that the node's thread is running.

@@ -142,9 +142,7 @@ fn spawn_credential_tasks(
         env.config.data_dir.clone(),
     ));
     let refresher = refresher.with_first_token(env.config.first_token_hash.clone());
-    tasks.spawn(
-        refresher.run(async move |header, request| node.submit(header, request, None).await),
-    );
+    tasks.spawn(refresher.run(async move |header, request| node.execute(header, request).await));
 }
 
 /// Rejects the frontend requests that are still queued after the driver has exited. None of them
@@ -152,7 +150,7 @@ fn spawn_credential_tasks(
 async fn reject_queued_requests(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
     while let Some(event) = queue.recv().await {
         match event {
-            Event::Frontend(request) => request.reject_as_draining(),
+            Event::Frontend(call) => call.reject_as_draining(),
             Event::Stop => *reopens = false,
             _ => {}
         }

@@ -12,8 +12,8 @@ use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_access::{AccessTable, AuthError, Credential, Grant, TokenHash};
 use quorate_gateway::{
-    AccessRules, Backend, BoxFuture, ConnectionStats, HttpFrontend, Limits, MetricsFormat, NodeSet,
-    Probe, Router, router,
+    AccessRules, Backend, BoxFuture, Call, ConnectionStats, HttpFrontend, Limits, MetricsFormat,
+    NodeSet, Probe, Router, router,
 };
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition, Consistency,
@@ -399,9 +399,15 @@ impl State {
     }
 }
 
+impl Store {
+    pub(crate) async fn execute(&self, header: Header, request: Request) -> Response {
+        <dyn Backend>::call_one(self, header, request).await
+    }
+}
+
 impl Backend for Store {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(async move {
+    fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        call.execute_each(|header, request| async move {
             // A real backend is asynchronous, so the handler must not rely on an immediate
             // response.
             tokio::task::yield_now().await;

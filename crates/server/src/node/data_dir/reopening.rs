@@ -150,7 +150,7 @@ pub(crate) fn discard_events(queue: &mut UnboundedReceiver<Event>) -> bool {
     while let Ok(event) = queue.try_recv() {
         match event {
             Event::Stop => is_stopped = true,
-            Event::Frontend(request) => request.reject_as_draining(),
+            Event::Frontend(call) => call.reject_as_draining(),
             _ => {}
         }
     }

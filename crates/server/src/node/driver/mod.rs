@@ -40,11 +40,11 @@ use tokio::task::JoinSet;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::environment::Environment;
-use super::event::{Event, FrontendRequest, HostSample};
+use super::event::{Event, HostSample};
 use super::peers::table::PeerTable;
 use super::peers::tasks::PeerChannels;
 use super::removal::Removal;
-use super::requests::{PendingRequests, Responder};
+use super::requests::PendingRequests;
 use super::revocations;
 use crate::observe::machine_log::{CommonLine, info_or_debug};
 use crate::observe::metrics::SetMetric as _;
@@ -376,23 +376,7 @@ impl<'a> Driver<'a> {
                         }
                     }
                 }
-                Event::Frontend(message) => {
-                    let FrontendRequest {
-                        since,
-                        header,
-                        request,
-                        response_to,
-                        origin,
-                        _slot,
-                    } = *message;
-                    let response_to = Responder::Frontend {
-                        response_to,
-                        is_own: origin.is_none(),
-                    };
-                    let origin = origin.unwrap_or_default();
-                    let since = self.clock.time_at(since);
-                    self.submit_request(response_to, origin, header, request, since);
-                }
+                Event::Frontend(call) => self.submit_call(call),
                 Event::Commit(CommitEvent::Durable(durable_up_to)) => {
                     self.handle_input(Input::Durable(durable_up_to));
                 }

@@ -1,16 +1,34 @@
 //! Takes the requests of this node's clients through admission control to the sans-I/O node, or to
 //! the part of the driver that serves them.
 
+use std::time::Duration;
+
 use quorate_gateway::RequestSource;
 use quorate_node::{Input, Output, Time};
 use quorate_protocol::{Header, Message, NotifyRequest, Rejection, Request, Response};
 
 use super::{Driver, top};
+use crate::node::event::FrontendCall;
 use crate::node::requests::{Action, IncomingRequest, Responder, try_deduct_queue_time};
 
 const OVERLOADED: Response = Response::Rejected(Rejection::Overloaded);
 
 impl Driver<'_> {
+    /// Handles the requests of a frontend's call.
+    pub(super) fn submit_call(&mut self, call: FrontendCall) {
+        let since = self.clock.time_at(call.since);
+        let mut origin = call.origin.unwrap_or_default();
+        for item in call.requests {
+            let response_to = Responder::Frontend {
+                response_to: item.response_to,
+                is_own: call.origin.is_none(),
+            };
+            self.submit_request(response_to, origin, item.header, item.request, since);
+            // The frontend's time counts once per call.
+            origin.frontend_time = Duration::ZERO;
+        }
+    }
+
     /// Handles a client request that has been queued since `since`.
     pub(super) fn submit_request(
         &mut self,

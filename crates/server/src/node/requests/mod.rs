@@ -49,7 +49,7 @@ pub(crate) enum Responder {
     Frontend {
         response_to: oneshot::Sender<Response>,
         /// Whether this is one of the node's internal requests.
-        /// See [`FrontendRequest`](crate::node::event::FrontendRequest).
+        /// See [`FrontendCall`](crate::node::event::FrontendCall).
         is_own: bool,
     },
     Client {
