@@ -1,9 +1,13 @@
 //! Role-based access control: checks each store request against the token of its client.
 
-use std::future::Future;
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential, TokenHash};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
@@ -95,6 +99,17 @@ struct OpenCall {
     /// The sender's credential, which is looked up once per call.
     credential: Option<Arc<Credential>>,
     requests: Vec<BackendRequest>,
+}
+
+/// The requests that one poll of [`RestrictedBackend::combine_calls`] has collected.
+struct CombinedCall {
+    /// Identifies the handle whose requests are collected. Others may have another sender.
+    owner: *const RestrictedBackend,
+    call: Cell<OpenCall>,
+}
+
+tokio::task_local! {
+    static COMBINED: CombinedCall;
 }
 
 /// Returns the flow of a client, which is identified by its credential or else by its address.
@@ -237,15 +252,56 @@ impl RestrictedBackend {
         header: Header,
         request: Request,
     ) -> impl Future<Output = Response> + Send {
-        let mut call = OpenCall::default();
+        let is_combined = COMBINED.try_with(|combined| std::ptr::eq(combined.owner, self));
+        let is_combined = is_combined.unwrap_or(false);
+        let mut call = if is_combined {
+            COMBINED.with(|combined| combined.call.take())
+        } else {
+            OpenCall::default()
+        };
         let response = self.add_to_call(&mut call, header, request);
-        let execution = self.send_call(call);
+        let execution = if is_combined {
+            COMBINED.with(|combined| combined.call.set(call));
+            None
+        } else {
+            self.send_call(call)
+        };
         async move {
             if let Some(execution) = execution {
                 execution.await;
             }
             response.await
         }
+    }
+
+    /// Runs `future`, and sends all requests that it makes through this handle in one poll as a
+    /// single [`Call`]. Each key thus keeps its own future, with its own retries and deadline, and
+    /// no request waits for another to arrive.
+    pub(crate) fn combine_calls<F: Future + Unpin>(
+        &self,
+        mut future: F,
+    ) -> impl Future<Output = F::Output> {
+        // Created on demand, because a node's own backend ends its part of a call at once.
+        let mut executions: Option<FuturesUnordered<BoxFuture<'_, ()>>> = None;
+        poll_fn(move |cx| {
+            if let Some(executions) = &mut executions {
+                while executions.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+            }
+            let combined = CombinedCall {
+                owner: self,
+                call: Cell::default(),
+            };
+            let (polled, call) = COMBINED.sync_scope(combined, || {
+                let polled = future.poll_unpin(cx);
+                (polled, COMBINED.with(|combined| combined.call.take()))
+            });
+            if let Some(mut execution) = self.send_call(call)
+                && execution.poll_unpin(cx).is_pending()
+            {
+                executions.get_or_insert_default().push(execution);
+            }
+            polled
+        })
     }
 
     /// Adds a request to a call, unless it is rejected. Returns the future of its response.

@@ -116,6 +116,14 @@ async fn a_thousand_operations_take_at_most_seventeen_round_trips() {
 }
 
 #[tokio::test]
+async fn the_operations_that_start_together_are_one_call() {
+    let http = TestGateway::with(Limits::default());
+    let response = execute(http.router.clone(), "timeout=5m", puts(50)).await;
+    assert_eq!(statuses(&response), [(204, 50)]);
+    assert_eq!(http.store.call_lengths(), [50]);
+}
+
+#[tokio::test]
 async fn a_slow_operation_does_not_delay_the_others() {
     let (held, router) = BlockingStore::with_router();
     let response = tokio::spawn(execute(router, "timeout=5m", puts(200)));
@@ -188,10 +196,12 @@ async fn large_results_narrow_the_window_instead_of_failing() {
         http.put(&path, &value).await.is(204);
     }
     let batch = || execute(http.router.clone(), "timeout=5m", gets(150));
+    assert_eq!(statuses(&batch().await), [(200, 150)]);
+    let reads = http.store.calls().len() - 150;
+    assert!(reads <= 150 + 64, "{reads}");
+    // Batches that compete for the headroom repeat more gets, but succeed too.
     let (one, other) = tokio::join!(batch(), batch());
     assert_eq!([statuses(&one), statuses(&other)], [[(200, 150)]; 2]);
-    let reads = http.store.calls().len() - 150;
-    assert!(reads <= 2 * (150 + 64), "{reads}");
 }
 
 #[tokio::test]

@@ -116,6 +116,16 @@ async fn clients_need_a_token_with_the_right_role() {
     assert!(replies.ends_with("_\r\n+OK\r\n"), "{replies}");
 }
 
+#[tokio::test]
+async fn the_keys_of_a_pipeline_are_one_call() {
+    let frontend = Frontend::start(false).await;
+    let replies = frontend
+        .send_request("MGET a b c\r\nGET d\r\nQUIT\r\n")
+        .await;
+    assert_eq!(replies, format!("*3\r\n{}+OK\r\n", "$-1\r\n".repeat(4)));
+    assert_eq!(frontend.store.call_lengths(), [4]);
+}
+
 /// Makes the store respond to every request that `redis-0` exists.
 pub(crate) async fn script_database(store: &Store, consistency: Consistency) {
     let bucket = "redis-0".to_owned();

@@ -3,7 +3,7 @@
 //! Commands and scripts on different hash tags run concurrently, and those on the same hash tag run
 //! in order. The part of one command or `MULTI` that applies to one hash tag is a *unit*, which is
 //! stored atomically. A unit of only plain commands goes to `store::commands`; any other unit
-//! becomes an optimistic transaction.
+//! becomes an optimistic transaction. The requests that start together are one call to the backend.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -475,6 +475,15 @@ impl Pipeline {
         else {
             return;
         };
+        let running = std::pin::pin!(self.run_hash_tags(&caller, hash_tags));
+        caller.backend.combine_calls(running).await;
+    }
+
+    async fn run_hash_tags(
+        &mut self,
+        caller: &Arc<ClientContext>,
+        hash_tags: Vec<(Bytes, Vec<Task>)>,
+    ) {
         let mut running = FuturesUnordered::new();
         let mut deadline = Instant::now() + TIMEOUT;
         let mut padding_bytes = 0;
@@ -509,7 +518,7 @@ impl Pipeline {
             match store {
                 Ok(store) => running.push(run_hash_tag(
                     &self.executor,
-                    &caller,
+                    caller,
                     store,
                     hash_tag,
                     tasks,

@@ -39,6 +39,8 @@ struct State {
     keys: BTreeMap<(String, String), Vec<(u64, Value)>>,
     last_dot: u64,
     calls: Vec<(Header, Request)>,
+    /// The number of requests in each call.
+    call_lengths: Vec<usize>,
     scripted: Option<Response>,
     /// Once this many requests have arrived, every response is this one.
     scripted_after: Option<(usize, Response)>,
@@ -57,6 +59,10 @@ impl Store {
     /// All requests so far.
     pub(crate) fn calls(&self) -> Vec<(Header, Request)> {
         self.state().calls.clone()
+    }
+
+    pub(crate) fn call_lengths(&self) -> Vec<usize> {
+        self.state().call_lengths.clone()
     }
 
     /// The last request.
@@ -407,6 +413,7 @@ impl Store {
 
 impl Backend for Store {
     fn call(&self, call: Call) -> BoxFuture<'_, ()> {
+        self.state().call_lengths.push(call.requests.len());
         call.execute_each(|header, request| async move {
             // A real backend is asynchronous, so the handler must not rely on an immediate
             // response.

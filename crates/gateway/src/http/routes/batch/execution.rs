@@ -2,7 +2,7 @@
 //!
 //! Operations start in request order, and a sliding window limits their concurrency. A slow
 //! operation occupies only one slot: later operations continue, and their results wait in a reorder
-//! buffer.
+//! buffer. The operations that start together are one task, and one call to the backend.
 //!
 //! Memory also limits the window. The client's *headroom* is the memory that it can reserve while
 //! keeping half of its limit free. Result sizes are unknown in advance, so the batch estimates them
@@ -14,14 +14,18 @@
 //! *Invariant:* results that are fetched ahead of the client use only the headroom. The remaining
 //! memory is kept free for the next result in order, and for the client's other requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::panic::resume_unwind;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::request::Parts;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use quorate_protocol::{Rejection, Request, Response};
-use tokio::task::{JoinError, JoinSet};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::{JoinError, JoinSet, yield_now};
 
 use super::deadline::Deadline;
 use super::result::ResultWriter;
@@ -45,6 +49,9 @@ const BATCHES_PER_CLIENT: usize = 4;
 /// result or a rejection, the number of concurrent operations therefore doubles within 11 small
 /// results.
 const DECAY_DIVISOR: usize = 16;
+
+/// A task yields after rendering results of this total size, about a millisecond of work.
+const SLICE_BYTES: usize = 256 << 10;
 
 /// Returns how many operations of one request may run concurrently.
 pub(crate) fn concurrency_max(limits: &Limits) -> usize {
@@ -78,7 +85,7 @@ enum OperationOutcome {
     Deferred(PendingOperation),
 }
 
-/// The value that an operation's task returns.
+/// What a task reports for each of its operations.
 struct OperationCompletion {
     index: usize,
     /// The size of the result, if it may contain values.
@@ -90,10 +97,15 @@ struct OperationCompletion {
 pub(super) struct BatchExecution {
     batch: Arc<BatchContext>,
     deadline: Deadline,
-    waiting: BTreeMap<usize, PendingOperation>,
-    /// One task per operation, so that a result is charged to the client's memory even if the
+    /// Sorted by index.
+    waiting: VecDeque<PendingOperation>,
+    /// The number of operations whose completion has not been received.
+    running: usize,
+    /// Operations run in tasks, so that a result is charged to the client's memory even if the
     /// client is not reading.
-    running: JoinSet<OperationCompletion>,
+    tasks: JoinSet<()>,
+    report_to: UnboundedSender<OperationCompletion>,
+    completions: UnboundedReceiver<OperationCompletion>,
     done: BTreeMap<usize, (SegmentedBody, MemoryGuard)>,
     /// The index of the result that the client reads next.
     next: usize,
@@ -115,11 +127,15 @@ impl BatchExecution {
                 request,
                 was_rejected: false,
             });
+        let (report_to, completions) = unbounded_channel();
         BatchExecution {
             deadline: Deadline::new(&batch.params),
             batch: Arc::new(batch),
-            waiting: numbered.map(|pending| (pending.index, pending)).collect(),
-            running: JoinSet::new(),
+            waiting: numbered.collect(),
+            running: 0,
+            tasks: JoinSet::new(),
+            report_to,
+            completions,
             done: BTreeMap::new(),
             next: 0,
             peak_bytes: None,
@@ -129,7 +145,7 @@ impl BatchExecution {
     /// Whether any result may contain values.
     pub(super) fn has_values(&self) -> bool {
         self.waiting
-            .values()
+            .iter()
             .any(|pending| self.batch.returns_values(pending.operation))
     }
 
@@ -137,24 +153,29 @@ impl BatchExecution {
     /// Operations start, and the deadline advances, only during this call.
     pub(super) async fn next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
         loop {
-            let started = Instant::now();
-            while let Some(completion) = self.running.try_join_next() {
+            while let Ok(completion) = self.completions.try_recv() {
                 self.record_completion(completion);
             }
             self.begin_operations();
             if let Some(result) = self.take_next() {
-                self.deadline.spend(started.elapsed());
                 self.next += 1;
                 return Some(result);
             }
-            let completion = self.running.join_next().await?;
-            self.record_completion(completion);
+            if self.running == 0 {
+                return None;
+            }
+            let started = Instant::now();
+            tokio::select! {
+                biased;
+                Some(ended) = self.tasks.join_next() => resume_panic(ended),
+                Some(completion) = self.completions.recv() => self.record_completion(completion),
+            }
             self.deadline.spend(started.elapsed());
         }
     }
 
-    fn record_completion(&mut self, completion: Result<OperationCompletion, JoinError>) {
-        let completion = completion.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+    fn record_completion(&mut self, completion: OperationCompletion) {
+        self.running -= 1;
         if let Some(bytes) = completion.result_bytes {
             let peak = self.peak_bytes.unwrap_or(0);
             self.peak_bytes = Some(bytes.max(peak - peak / DECAY_DIVISOR));
@@ -164,7 +185,10 @@ impl BatchExecution {
                 _ = self.done.insert(completion.index, (result, memory))
             }
             OperationOutcome::Deferred(pending) => {
-                _ = self.waiting.insert(completion.index, pending)
+                let position = self
+                    .waiting
+                    .partition_point(|other| other.index < pending.index);
+                self.waiting.insert(position, pending);
             }
         }
     }
@@ -175,23 +199,29 @@ impl BatchExecution {
         let limits = &self.batch.gateway.limits;
         let concurrency_max = concurrency_max(limits);
         let result_bytes = self.peak_bytes.unwrap_or(limits.value_bytes_max);
+        let mut starting = Vec::new();
         while !self.deadline.is_nearly_expired()
-            && self.running.len() < concurrency_max
-            && let Some(first) = self.waiting.first_entry()
+            && self.running < concurrency_max
+            && let Some(first) = self.waiting.front()
         {
-            let is_read_ahead = *first.key() != self.next;
+            let is_read_ahead = first.index != self.next;
             // Read-ahead operations may wait for memory. The operation whose result the client
             // needs next waits only if the backend rejected it earlier and other operations, which
             // may hold the memory, are still running.
-            let may_wait = is_read_ahead || (first.get().was_rejected && !self.running.is_empty());
+            let may_wait = is_read_ahead || (first.was_rejected && self.running > 0);
             if may_wait
-                && batch.returns_values(first.get().operation)
-                && (self.running.len() + 1) * result_bytes > batch.memory.headroom_bytes()
+                && batch.returns_values(first.operation)
+                && (self.running + 1) * result_bytes > batch.memory.headroom_bytes()
             {
-                return;
+                break;
             }
-            let run = Arc::clone(batch).run(first.remove(), self.deadline, is_read_ahead);
-            self.running
+            starting.extend(self.waiting.pop_front());
+            self.running += 1;
+        }
+        if !starting.is_empty() {
+            let report_to = self.report_to.clone();
+            let run = Arc::clone(batch).run_all(starting, self.deadline, self.next, report_to);
+            self.tasks
                 .spawn(run_queue::schedule_in_current_connection(run));
         }
     }
@@ -199,7 +229,8 @@ impl BatchExecution {
     /// Returns the next result if it is ready. If its operation has not started and the deadline is
     /// too close, fails the operation instead.
     fn take_next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
-        if !self.deadline.is_nearly_expired() || self.waiting.remove(&self.next).is_none() {
+        let is_next = |pending: &mut PendingOperation| pending.index == self.next;
+        if !self.deadline.is_nearly_expired() || self.waiting.pop_front_if(is_next).is_none() {
             return self.done.remove(&self.next);
         }
         let problem = Problem::new(
@@ -214,15 +245,48 @@ impl BatchExecution {
     }
 }
 
+fn resume_panic(ended: Result<(), JoinError>) {
+    ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+}
+
 impl BatchContext {
     fn returns_values(&self, operation: Operation) -> bool {
         operation == Operation::Get || self.params.options.return_body
     }
 
+    /// Executes operations as one call, and reports each as soon as it ends. `next` is the index of
+    /// the result that the client reads next.
+    async fn run_all(
+        self: Arc<Self>,
+        operations: Vec<PendingOperation>,
+        deadline: Deadline,
+        next: usize,
+        report_to: UnboundedSender<OperationCompletion>,
+    ) {
+        let mut running = FuturesUnordered::new();
+        for pending in operations {
+            let is_read_ahead = pending.index != next;
+            running.push(self.run(pending, deadline, is_read_ahead));
+        }
+        let reporting = pin!(async {
+            let mut rendered_bytes = 0;
+            while let Some(completion) = running.next().await {
+                rendered_bytes += completion.result_bytes.unwrap_or(0);
+                // Ignore send errors, because a dropped batch also aborts this task.
+                let _ = report_to.send(completion);
+                if rendered_bytes >= SLICE_BYTES {
+                    rendered_bytes = 0;
+                    yield_now().await;
+                }
+            }
+        });
+        self.gateway.backend.combine_calls(reporting).await;
+    }
+
     /// Executes an operation. `is_read_ahead` is true if the client must read earlier results
     /// first.
     async fn run(
-        self: Arc<Self>,
+        &self,
         pending: PendingOperation,
         deadline: Deadline,
         is_read_ahead: bool,
