@@ -72,6 +72,7 @@ fn reject_trailing_bytes<T>(decoded: T, rest: &Bytes) -> Result<T, DecodeError> 
 impl KeyCommand {
     /// Appends the encoded command.
     pub fn encode(&self, out: &mut BytesMut) {
+        out.reserve(self.encoded_len());
         put_bytes(out, self.command().name.as_bytes());
         put_count(out, self.arguments().len());
         for argument in self.arguments() {

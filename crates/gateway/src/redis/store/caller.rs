@@ -7,7 +7,7 @@ use quorate_redis::Error;
 use tokio::sync::Mutex;
 
 use super::context::StoreContext;
-use super::databases::bucket_name;
+use super::databases::BUCKET_NAMES;
 use super::errors::error_from_rejection;
 use super::watched::Watch;
 use crate::shared::access::RestrictedBackend;
@@ -46,7 +46,7 @@ impl ClientContext {
     }
 
     pub(crate) fn bucket(&self) -> String {
-        bucket_name(self.database)
+        BUCKET_NAMES[usize::from(self.database)].clone()
     }
 
     /// Returns the value size limit, in bytes.

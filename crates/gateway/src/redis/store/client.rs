@@ -78,17 +78,18 @@ impl ClientContext {
 
 impl Store {
     pub(crate) async fn call(&self, request: Request) -> Response {
-        Store::call_backend(&self.caller.backend, request).await
+        Store::call_backend(&self.caller.backend, || request.clone()).await
     }
 
-    async fn call_backend(backend: &RestrictedBackend, request: Request) -> Response {
-        let header = Header {
-            timeout_ms: TIMEOUT.as_millis() as u32,
-            ..Header::default()
-        };
+    /// Sends a request, which `request` builds for each attempt.
+    async fn call_backend(backend: &RestrictedBackend, request: impl Fn() -> Request) -> Response {
         let deadline = Instant::now() + BUCKET_WAIT_MAX;
         loop {
-            let response = backend.call(header.clone(), request.clone()).await;
+            let header = Header {
+                timeout_ms: TIMEOUT.as_millis() as u32,
+                ..Header::default()
+            };
+            let response = backend.call(header, request()).await;
             // Retry on `BucketChanged`: another client has just created the bucket, and some node
             // still has stale metadata.
             let is_bucket_stale =
@@ -113,7 +114,7 @@ impl Store {
         loop {
             let reserved_bytes = memory.bytes_max();
             options.response_bytes_max = Some(reserved_bytes);
-            match Store::call_backend(backend, request(options)).await {
+            match Store::call_backend(backend, || request(options)).await {
                 Response::Rejected(Rejection::TooLarge { size, limit })
                     if limit == u64::from(reserved_bytes) =>
                 {

@@ -1,5 +1,6 @@
 //! Maps the numbered databases of Redis to buckets of kind `redis`, and caches their metadata.
 
+use std::sync::LazyLock;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,10 @@ use tokio::sync::Mutex;
 pub(super) const BUCKET_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The delay between retries while a new bucket propagates to all nodes.
 pub(super) const BUCKET_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The [`bucket_name`] of each database, formatted once.
+pub(super) static BUCKET_NAMES: LazyLock<Vec<String>> =
+    LazyLock::new(|| (0..DATABASES).map(bucket_name).collect());
 
 /// A frontend's cached bucket state.
 #[derive(Default)]
