@@ -91,9 +91,11 @@ pub(crate) fn to_document(crdt: &TypedValue) -> Result<Json, Problem> {
     })?;
     let mut document = json!({
         "type": crdt.kind.name(),
-        "value": value.to_json(),
+        "value": null,
         "context": headers::encode_context(&crdt.context),
     });
+    // `json!` would copy the value.
+    document["value"] = value.to_json();
     if let Some(expires_ms) = crdt.expires_ms {
         document["expires"] = format_timestamp(expires_ms).into();
     }
