@@ -82,7 +82,7 @@ impl SparseReader for SharedIterator<'_> {
             keys.reverse();
         }
         for key in keys {
-            if let Some(value) = self.rocks.get(self.family, &key)?
+            if let Some(value) = self.rocks.get_cached(self.family, &key)?
                 && visitor(&key, &value).is_break()
             {
                 break;

@@ -200,7 +200,7 @@ pub struct RowRange<'a> {
 /// Visits many ranges of one family. It is faster than [`Storage::visit_range`] if most of them
 /// are nearly empty.
 pub trait SparseReader {
-    /// Like [`Storage::visit_range`], but may read entries as [`Storage::get`] does.
+    /// Like [`Storage::visit_range`], but may read entries as [`Storage::get_cached`] does.
     ///
     /// # Errors
     ///
