@@ -196,12 +196,10 @@ async fn large_results_narrow_the_window_instead_of_failing() {
         http.put(&path, &value).await.is(204);
     }
     let batch = || execute(http.router.clone(), "timeout=5m", gets(150));
-    assert_eq!(statuses(&batch().await), [(200, 150)]);
-    let reads = http.store.calls().len() - 150;
-    assert!(reads <= 150 + 64, "{reads}");
-    // Batches that compete for the headroom repeat more gets, but succeed too.
     let (one, other) = tokio::join!(batch(), batch());
     assert_eq!([statuses(&one), statuses(&other)], [[(200, 150)]; 2]);
+    let reads = http.store.calls().len() - 150;
+    assert!(reads <= 2 * (150 + 64), "{reads}");
 }
 
 #[tokio::test]

@@ -8,8 +8,8 @@
 //! keeping half of its limit free. Result sizes are unknown in advance, so the batch estimates them
 //! with a decaying maximum. For operations that return values, the window size is the headroom
 //! divided by this estimate. If a get's result exceeds the headroom anyway, the batch discards the
-//! result and retries the get later. A get that the backend rejects is retried once, because the
-//! backend also rejects reads when its own memory is exhausted.
+//! result, narrows the window, and retries the get later. A get that the backend rejects is retried
+//! once, because the backend also rejects reads when its own memory is exhausted.
 //!
 //! *Invariant:* results that are fetched ahead of the client use only the headroom. The remaining
 //! memory is kept free for the next result in order, and for the client's other requests.
@@ -50,6 +50,10 @@ const BATCHES_PER_CLIENT: usize = 4;
 /// results.
 const DECAY_DIVISOR: usize = 16;
 
+/// A discarded result counts as this many times its size, which narrows the window. Otherwise the
+/// batches of one client would each plan with the whole headroom, and keep discarding results.
+const BACKOFF_FACTOR: usize = 3;
+
 /// A task yields after rendering results of this total size, about a millisecond of work.
 const SLICE_BYTES: usize = 256 << 10;
 
@@ -88,7 +92,7 @@ enum OperationOutcome {
 /// What a task reports for each of its operations.
 struct OperationCompletion {
     index: usize,
-    /// The size of the result, if it may contain values.
+    /// The size with which the result counts towards the estimate, if it may contain values.
     result_bytes: Option<usize>,
     outcome: OperationOutcome,
 }
@@ -320,11 +324,14 @@ impl BatchContext {
         };
         let writer = ResultWriter { index, metadata };
         let result = writer.render_result(operation, response);
-        let bytes = result.size_bytes();
+        let mut bytes = result.size_bytes();
         let outcome = if let Some(pending) = retryable {
             match self.memory.reserve_headroom(bytes) {
                 Some(memory) => OperationOutcome::Done(result.document, memory),
-                None => OperationOutcome::Deferred(pending),
+                None => {
+                    bytes *= BACKOFF_FACTOR;
+                    OperationOutcome::Deferred(pending)
+                }
             }
         } else {
             let (document, memory) = writer.reserve_or_drop_body(operation, result, &self.memory);
