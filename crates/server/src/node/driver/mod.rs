@@ -434,6 +434,8 @@ impl<'a> Driver<'a> {
         loop {
             self.admit_pending_requests();
             while let Some(input) = self.node.submit() {
+                // Storage may have written its log, which is not the cost of the next input.
+                self.read_clock();
                 match input {
                     Input::DiskFailed(reason) => self.on_disk_failed(reason),
                     input => self.handle_input(input),
