@@ -305,14 +305,15 @@ impl<'a> Driver<'a> {
         }
         self.admit_pending_requests();
         let now = self.now;
-        let background_time = BACKGROUND_TIME_MIN.max(now.since(began) / 2);
-        if arrived.is_some() && self.is_due(now) {
-            // Let the connections send first, so that no message waits for background work.
-            self.process_pending_work();
-            tokio::task::yield_now().await;
-            self.read_clock();
+        if self.is_due(now) {
+            if arrived.is_some() {
+                // Let the connections send first, so that no message waits for background work.
+                self.process_pending_work();
+                tokio::task::yield_now().await;
+                self.read_clock();
+            }
+            self.run_due_timers(BACKGROUND_TIME_MIN.max(now.since(began) / 2));
         }
-        self.run_due_timers(background_time);
         self.process_pending_work();
         if self.stop.is_some() {
             self.check_decommission();
