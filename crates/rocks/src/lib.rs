@@ -485,13 +485,15 @@ impl Storage for Rocks {
     fn get_cached(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let mut row_cache = self.row_cache.borrow_mut();
         if let Some(value) = row_cache.get(family, key) {
-            return Ok(value.clone());
+            return Ok(Some(value.clone()));
         }
         if let Some(value) = self.overlay.get(family, key) {
             return Ok(value.clone());
         }
         let value = self.get_written(family, key)?;
-        row_cache.insert(family, key, value.clone());
+        if let Some(value) = &value {
+            row_cache.insert(family, key, value);
+        }
         Ok(value)
     }
 
@@ -610,7 +612,10 @@ impl Storage for Rocks {
                 // Background work bypasses the row cache, so it needs the row's block.
                 Priority::Background => None,
             };
-            match cached.as_ref().or_else(|| self.overlay.get(*family, key)) {
+            if cached.is_some() {
+                return check(cached.as_deref());
+            }
+            match self.overlay.get(*family, key) {
                 Some(value) => check(value.as_deref()),
                 None => readers.is_cached_and(*family, key, check),
             }

@@ -1,6 +1,10 @@
 //! An LRU cache of small records and Merkle leaves, which saves a hot key its RocksDB lookups.
 //! RocksDB's own row cache does not cover memtables.
 //!
+//! Only a read that finds a row adds it. Writes of new keys and reads of absent ones leave the
+//! block cache nearly empty, so caching them would take memory that the node does not otherwise
+//! use.
+//!
 //! *Invariant:* a cached row has the value that a read of the overlay and an intact database would
 //! return. Every batch enters the cache together with the overlay, and nothing else changes rows: a
 //! physical purge only rewrites files, and after a failed write the overlay keeps its batches until
@@ -28,17 +32,16 @@ const ROW_OVERHEAD_BYTES: usize = 256;
 struct CachedRow {
     family: Family,
     generation: u64,
-    /// `None` if the row is absent.
-    value: Option<Bytes>,
+    value: Bytes,
 }
 
 impl CachedRow {
     fn size_bytes(&self, key: &[u8]) -> usize {
-        ROW_OVERHEAD_BYTES + key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        ROW_OVERHEAD_BYTES + key.len() + self.value.len()
     }
 }
 
-/// The most recently read or written rows.
+/// The most recently used rows.
 #[derive(Debug)]
 pub(crate) struct RowCache {
     /// Rows of different families that have the same key evict each other.
@@ -65,27 +68,28 @@ impl RowCache {
         self.bytes
     }
 
-    /// A row's value, or `Some(None)` if the row is absent. `None` if it is not cached.
-    pub(crate) fn get(&mut self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
+    /// A row's value, if it is cached.
+    pub(crate) fn get(&mut self, family: Family, key: &[u8]) -> Option<&Bytes> {
         let row = self.rows.get(key)?;
         (row.family == family && row.generation == self.generation).then_some(&row.value)
     }
 
     /// Caches a row that was just read. `value` must not be a slice of a larger buffer.
-    pub(crate) fn insert(&mut self, family: Family, key: &[u8], value: Option<Bytes>) {
-        let is_small = value.as_ref().map_or(0, Bytes::len) <= VALUE_BYTES_MAX;
-        if is_small && FAMILIES.contains(&family) {
-            self.put(family, key, value);
+    pub(crate) fn insert(&mut self, family: Family, key: &[u8], value: &Bytes) {
+        if value.len() <= VALUE_BYTES_MAX && FAMILIES.contains(&family) {
+            self.put(family, key, value.clone());
         }
     }
 
-    /// Applies a batch that is being committed.
+    /// Updates the cached rows for a batch that is being committed.
     pub(crate) fn apply(&mut self, batch: &Batch) {
         for op in batch.ops().filter(|op| FAMILIES.contains(&op.family)) {
             match &op.kind {
                 OpKind::Put(value) if value.len() <= VALUE_BYTES_MAX => {
-                    // Copy the value, because it may keep a much larger buffer alive.
-                    self.put(op.family, &op.key, Some(Bytes::copy_from_slice(value)));
+                    if self.get(op.family, &op.key).is_some() {
+                        // Copy the value, because it may keep a much larger buffer alive.
+                        self.put(op.family, &op.key, Bytes::copy_from_slice(value));
+                    }
                 }
                 OpKind::Put(_) | OpKind::Delete => self.remove(&op.key),
                 OpKind::DeleteRange(_) => self.generation += 1,
@@ -93,7 +97,7 @@ impl RowCache {
         }
     }
 
-    fn put(&mut self, family: Family, key: &[u8], value: Option<Bytes>) {
+    fn put(&mut self, family: Family, key: &[u8], value: Bytes) {
         let row = CachedRow {
             family,
             generation: self.generation,
@@ -136,7 +140,7 @@ mod tests {
         let row_bytes = ROW_OVERHEAD_BYTES + 2;
         let mut cache = RowCache::new(3 * row_bytes);
         for key in ["a", "b", "c"] {
-            write(&mut cache, key, "1");
+            cache.insert(Family::Records, key.as_bytes(), &Bytes::from_static(b"1"));
         }
         assert!(cache.get(Family::Records, b"a").is_some());
         write(&mut cache, "c", "12");
@@ -149,12 +153,20 @@ mod tests {
     }
 
     #[test]
+    fn a_write_adds_no_row() {
+        let mut cache = RowCache::new(1 << 20);
+        write(&mut cache, "a", "1");
+        assert_eq!(cache.bytes(), 0);
+    }
+
+    #[test]
     fn a_written_slice_does_not_keep_its_buffer_alive() {
         let mut cache = RowCache::new(1 << 20);
+        cache.insert(Family::Records, b"a", &Bytes::new());
         let buffer = Bytes::from(vec![7; 100_000]);
         write(&mut cache, "a", buffer.slice(..1));
         assert!(buffer.is_unique());
-        let value = Some(Bytes::from_static(&[7]));
+        let value = Bytes::from_static(&[7]);
         assert_eq!(cache.get(Family::Records, b"a"), Some(&value));
     }
 }

@@ -109,7 +109,8 @@ fn row_cache_step() -> impl Strategy<Value = Step> {
         1 => (family(), [key(), key(), key(), key()])
             .prop_map(|(family, keys)| Step::DeleteRange(family, keys)),
         1 => Just(Step::Advance),
-        1 => Just(Step::Settle),
+        // Only rows that have left the overlay enter the cache.
+        4 => Just(Step::Settle),
     ]
 }
 

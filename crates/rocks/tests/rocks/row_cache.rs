@@ -36,12 +36,17 @@ fn only_get_cached_skips_the_lookup_of_a_hot_row() {
     let mut rocks = open(dir.path());
     write(&mut rocks, "written", "1");
 
-    for (key, first_lookups) in [("written", 0), ("old", 1), ("absent", 1)] {
+    for (key, later_lookups) in [("written", 0), ("old", 0), ("absent", 1)] {
         let get_cached = || rocks.get_cached(Family::Records, key.as_bytes());
         let get = || rocks.get(Family::Records, key.as_bytes());
         assert_eq!(lookups(get), 1, "{key}");
-        assert_eq!(lookups(get_cached), first_lookups, "{key}");
-        assert_eq!(lookups(get_cached), 0, "{key}");
+        assert_eq!(lookups(get_cached), 1, "{key}");
+        assert_eq!(lookups(get_cached), later_lookups, "{key}");
         assert_eq!(lookups(get), 1, "{key}");
     }
+
+    write(&mut rocks, "old", "2");
+    let get_cached = || rocks.get_cached(Family::Records, b"old");
+    assert_eq!(lookups(get_cached), 0);
+    assert_eq!(get_cached().unwrap().unwrap(), "2");
 }
