@@ -226,7 +226,8 @@ pub trait Storage {
 
     /// Like [`Storage::get`], but the engine may return the value from a cache of rows. The value
     /// is never stale, but the disk may have lost or damaged its own copy. So use this for client
-    /// requests, and never to verify or repair stored data. No other read uses that cache.
+    /// requests, and never to verify or repair stored data. Of the other reads, only those of a
+    /// [`SparseReader`] use that cache.
     ///
     /// # Errors
     ///
