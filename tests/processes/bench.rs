@@ -233,6 +233,34 @@ fn redis_mode_selects_a_database_and_sends_commands() {
 
 #[test]
 #[ignore = "slow"]
+fn batches_cover_distinct_keys_in_every_protocol() {
+    let (cluster, addresses) = Cluster::start_for_redis(1, |_| {});
+    for (client, bucket) in [
+        ("--bucket native".to_owned(), "native"),
+        (format!("--url {} --bucket http", cluster.origin(1)), "http"),
+        (format!("--url redis://{}", addresses[0]), "redis-0"),
+    ] {
+        let batches = format!("{client} --batch 5 --in-flight 1");
+        let working_set = format!("{batches} --preload 0 --keys 5");
+        send(&cluster, 2, &format!("{batches} --mix put"));
+        assert_eq!(count_keys(&cluster, bucket), 10);
+        assert_fails(
+            &cluster,
+            &format!("{working_set} --mix get"),
+            "key not found",
+        );
+        send(
+            &cluster,
+            1,
+            &format!("{working_set} --mix put --write blind"),
+        );
+        assert_eq!(count_keys(&cluster, bucket), 15);
+        send(&cluster, 2, &format!("{working_set} --mix get"));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn http_and_redis_modes_send_tokens_and_verify_certificates() {
     let mut cluster = Cluster::init_with_defaults(1, 0, &[]);
     let dir = cluster.dir().to_owned();
@@ -312,6 +340,8 @@ fn invalid_loads_are_usage_errors() {
         (["--url=http://127.0.0.1:1", "--ca-file=f"], "https://"),
         (["--overwrite", "--preload=0"], "--write blind"),
         (["--write", "increment"], "--mix put"),
+        (["--batch=2", "--overwrite"], "--write blind"),
+        (["--batch=2", "--keys=1"], "exceed --keys"),
         (["--", "PING"], "--url"),
     ] {
         let done = run(quorate_command().arg("bench").args(arguments)).expect(2);

@@ -18,6 +18,8 @@ use crate::options::{self, ClusterArgs, ReadArgs, TimeoutArgs, WriteArgs};
 
 /// The maximum duration of a benchmark phase.
 pub(super) const PHASE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The maximum number of operations in an HTTP batch.
+const BATCH_KEYS_MAX: u64 = 1000;
 
 /// Benchmark a cluster
 ///
@@ -113,7 +115,7 @@ pub(crate) struct BenchArgs {
     #[arg(
         long,
         ignore_case = true,
-        conflicts_with_all = ["mix", "overwrite", "write_kind"],
+        conflicts_with_all = ["mix", "overwrite", "write_kind", "batch"],
         help_heading = "Data"
     )]
     pub(super) workload: Option<YcsbWorkload>,
@@ -151,6 +153,16 @@ pub(crate) struct BenchArgs {
     #[arg(long, conflicts_with = "write_kind", help_heading = "Data")]
     overwrite: bool,
 
+    /// Keys per request: an HTTP batch, a Redis pipeline, or the Rust client's `get_all` and
+    /// concurrent puts. The report counts a batch as one request
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..=BATCH_KEYS_MAX),
+        help_heading = "Data"
+    )]
+    pub(super) batch: Option<u64>,
+
     /// Concurrent requests while preloading the working set; 0 skips the preload
     #[arg(long, value_name = "N", default_value = "64", help_heading = "Data")]
     pub(super) preload: usize,
@@ -171,8 +183,8 @@ pub(crate) struct BenchArgs {
         value_name = "REQUEST",
         requires = "urls",
         conflicts_with_all = [
-            "mix", "workload", "size", "write_kind", "overwrite", "preload", "bucket", "r", "pr",
-            "w", "pw", "dw",
+            "mix", "workload", "size", "write_kind", "overwrite", "batch", "preload", "bucket",
+            "r", "pr", "w", "pw", "dw",
         ]
     )]
     pub(super) custom_request: Vec<String>,
@@ -269,6 +281,12 @@ impl BenchArgs {
             "overwrites need the contexts from the preload; use --write blind"
         } else if self.write_kind() == WriteKind::Increment && !self.mix.is_put_only() {
             "--write increment requires --mix put"
+        } else if self.batch.is_some()
+            && !matches!(self.write_kind(), WriteKind::New | WriteKind::Blind)
+        {
+            "--batch requires --write new or --write blind"
+        } else if self.batch.is_some_and(|batch| batch > self.keys) {
+            "--batch must not exceed --keys"
         } else if !self.is_custom_request_valid() {
             "invalid request: expected METHOD (not HEAD), PATH and optionally a JSON body"
         } else {

@@ -113,6 +113,13 @@ impl<'a> Workload<'a> {
         key_name(self.choose_number())
     }
 
+    /// Picks distinct keys from the working set. Consecutive numbers have unrelated names.
+    fn choose_keys(&self, count: u64) -> Vec<String> {
+        let first = self.choose_number();
+        let numbers = (first..self.args.keys).chain(0..first);
+        numbers.take(count as usize).map(key_name).collect()
+    }
+
     /// Sends a request, unless its timeout has expired while it was `queued` in an open loop.
     pub(super) async fn send(
         &self,
@@ -124,10 +131,12 @@ impl<'a> Workload<'a> {
             return Err(RequestError::new(ErrorKind::Unsent, reason));
         }
         self.with_deadline(async {
-            match kind {
-                RequestKind::Get => self.get(&self.choose_key()).await.map(drop),
-                RequestKind::Write(kind) => self.write(kind).await,
-                RequestKind::Custom => self.store.send_custom(self.custom_request()).await,
+            match (kind, self.args.batch) {
+                (RequestKind::Get, None) => self.get(&self.choose_key()).await.map(drop),
+                (RequestKind::Get, Some(count)) => self.get_batch(count).await,
+                (RequestKind::Write(kind), None) => self.write(kind).await,
+                (RequestKind::Write(kind), Some(count)) => self.put_batch(kind, count).await,
+                (RequestKind::Custom, _) => self.store.send_custom(self.custom_request()).await,
             }
         })
         .await
@@ -143,7 +152,6 @@ impl<'a> Workload<'a> {
     }
 
     async fn write(&self, kind: WriteKind) -> Result<(), RequestError> {
-        let new_key = || key_name(rand::rng().next_u64());
         let (key, mode) = match kind {
             WriteKind::New => (new_key(), PutMode::Context(Bytes::new())),
             WriteKind::IfAbsent => (new_key(), PutMode::IfAbsent),
@@ -164,6 +172,26 @@ impl<'a> Workload<'a> {
             Some(found) => Ok(found.context),
             None => Err(RequestError::failed("key not found")),
         }
+    }
+
+    /// Reads keys that must have values.
+    async fn get_batch(&self, count: u64) -> Result<(), RequestError> {
+        let keys = self.choose_keys(count);
+        if self.store.get_batch(&keys).await? < keys.len() {
+            return Err(RequestError::failed("key not found"));
+        }
+        Ok(())
+    }
+
+    async fn put_batch(&self, kind: WriteKind, count: u64) -> Result<(), RequestError> {
+        let keys = match kind {
+            WriteKind::Blind => self.choose_keys(count),
+            _ => (0..count).map(|_| new_key()).collect(),
+        };
+        let entries = keys.into_iter().map(|key| (key, self.random_value()));
+        let result = self.store.put_batch(entries.collect()).await;
+        // Whatever has happened to one key, the others may have been written.
+        result.map_err(|error| RequestError::failed(error.message))
     }
 
     /// Overwrites a random key that has no write in flight.
@@ -200,11 +228,16 @@ impl<'a> Workload<'a> {
         }
     }
 
-    /// Writes a random, incompressible value, and returns its context.
+    /// Writes a random value, and returns its context.
     async fn put(&self, key: &str, mode: PutMode) -> Result<Bytes, RequestError> {
+        self.store.put(key, self.random_value(), mode).await
+    }
+
+    /// Returns an incompressible value.
+    fn random_value(&self) -> Vec<u8> {
         let mut value = vec![0; self.args.size];
         rand::rng().fill_bytes(&mut value);
-        self.store.put(key, value, mode).await
+        value
     }
 
     /// Returns the request on the command line, with a new value for each placeholder.
@@ -227,6 +260,10 @@ fn key_name(number: u64) -> String {
     let scattered = number.wrapping_mul(SCATTER);
     let group = scattered % KEY_GROUPS;
     format!("key-{group:03x}/{:013x}", scattered / KEY_GROUPS)
+}
+
+fn new_key() -> String {
+    key_name(rand::rng().next_u64())
 }
 
 /// Draws whether the next request is a write.

@@ -2,14 +2,17 @@
 
 use std::time::UNIX_EPOCH;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_client::internal::generate_op_id;
 use quorate_protocol::Quorum;
-use serde_json::Value as Json;
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
 
 use super::endpoints::Endpoints;
-use super::{ErrorKind, Found, PutMode, RequestError};
+use super::{ErrorKind, Found, KeyValue, PutMode, RequestError};
 use crate::commands::bench::BenchArgs;
 use crate::failure::Failure;
 
@@ -21,6 +24,7 @@ pub(crate) struct HttpStore {
     endpoints: Endpoints,
     /// The header line with the token, or nothing.
     authorization: String,
+    bucket: String,
     bucket_path: String,
     read_query: String,
     write_query: String,
@@ -34,6 +38,19 @@ struct Response {
     keep_alive: bool,
 }
 
+#[derive(Deserialize)]
+struct BatchResponse {
+    results: Vec<BatchResult>,
+}
+
+#[derive(Deserialize)]
+struct BatchResult {
+    status: u16,
+    /// The problem document of a failed operation.
+    #[serde(default)]
+    error: Json,
+}
+
 impl HttpStore {
     pub(super) fn new(args: &BenchArgs) -> Result<HttpStore, Failure> {
         let authorization = match args.read_token()? {
@@ -45,6 +62,7 @@ impl HttpStore {
         Ok(HttpStore {
             endpoints: Endpoints::resolve(args)?,
             authorization,
+            bucket: args.bucket.clone(),
             bucket_path: format!("/v1/buckets/{bucket}"),
             read_query: query(args, &[("r", args.read.r), ("pr", args.read.pr)]),
             write_query: query(args, &[("w", write.w), ("pw", write.pw), ("dw", write.dw)]),
@@ -83,6 +101,32 @@ impl HttpStore {
         let response = self.send("PUT", &target, &header, value).await?;
         response.check()?;
         Ok(response.context)
+    }
+
+    pub(super) async fn get_batch(&self, keys: &[String]) -> Result<usize, RequestError> {
+        let gets = keys
+            .iter()
+            .map(|key| json!({"op": "get", "bucket": self.bucket, "key": key}));
+        self.send_batch(gets.collect(), &self.read_query).await
+    }
+
+    pub(super) async fn put_batch(&self, entries: Vec<KeyValue>) -> Result<(), RequestError> {
+        let puts = entries.into_iter().map(|(key, value)| {
+            let value = STANDARD.encode(value);
+            json!({"op": "put", "bucket": self.bucket, "key": key, "value_base64": value})
+        });
+        self.send_batch(puts.collect(), &self.write_query).await?;
+        Ok(())
+    }
+
+    /// Returns the number of operations that succeeded. The others have not found their key.
+    async fn send_batch(&self, operations: Json, query: &str) -> Result<usize, RequestError> {
+        let target = format!("/v1/batch{query}");
+        let body = format!(r#"{{"ops":{operations}}}"#);
+        let response = self.send("POST", &target, JSON_HEADER, body.as_bytes());
+        let response = response.await?;
+        response.check()?;
+        count_batch_successes(&response.body)
     }
 
     pub(super) async fn increment(&self, key: &str) -> Result<(), RequestError> {
@@ -149,6 +193,48 @@ fn query(args: &BenchArgs, quorums: &[(&str, Option<Quorum>)]) -> String {
     format!("?{}", parameters.join("&"))
 }
 
+/// Fails if an operation has failed for another reason than a missing key.
+fn count_batch_successes(body: &[u8]) -> Result<usize, RequestError> {
+    let batch: BatchResponse = serde_json::from_slice(body)
+        .map_err(|error| RequestError::failed(format_args!("invalid response: {error}")))?;
+    let mut successes = 0;
+    for BatchResult { status, error } in batch.results {
+        let problem = |member: &str| error[member].as_str().unwrap_or_default();
+        if status <= SIBLINGS_STATUS {
+            successes += 1;
+        } else if !problem("type").ends_with(":key-not-found") {
+            let message = format!("HTTP {status}: {}", problem("detail"));
+            return Err(RequestError::failed(message));
+        }
+    }
+    Ok(successes)
+}
+
+/// Decodes a chunked body without trailers. Returns `None` if it is incomplete.
+fn decode_chunks(mut remaining: &[u8]) -> Result<Option<Vec<u8>>, RequestError> {
+    let mut chunks = Vec::new();
+    loop {
+        let parsed = httparse::parse_chunk_size(remaining)
+            .map_err(|_| RequestError::failed("invalid response: malformed chunk size"))?;
+        let httparse::Status::Complete((line_bytes, chunk_bytes)) = parsed else {
+            return Ok(None);
+        };
+        let chunk_bytes = usize::try_from(chunk_bytes).unwrap_or(usize::MAX);
+        let Some((chunk, rest)) = remaining[line_bytes..].split_at_checked(chunk_bytes) else {
+            return Ok(None);
+        };
+        remaining = match rest {
+            [b'\r', b'\n', rest @ ..] => rest,
+            [] | [b'\r'] => return Ok(None),
+            _ => return Err(RequestError::failed("invalid response: malformed chunk")),
+        };
+        if chunk.is_empty() {
+            return Ok(Some(chunks.concat()));
+        }
+        chunks.push(chunk);
+    }
+}
+
 impl Response {
     /// Returns `None` if the response is incomplete.
     fn parse(received: &[u8]) -> Result<Option<Response>, RequestError> {
@@ -165,20 +251,22 @@ impl Response {
             let found = headers.find(|header| header.name.eq_ignore_ascii_case(name))?;
             str::from_utf8(found.value).ok()
         };
-        if header("transfer-encoding").is_some() {
-            return Err(RequestError::failed("streamed responses are not supported"));
-        }
-        let body_bytes = header("content-length")
-            .map_or(Ok(0), str::parse::<usize>)
-            .map_err(|_| RequestError::failed("invalid response: malformed content-length"))?;
-        let Some(body) = received[head_bytes..].get(..body_bytes) else {
+        let body = if header("transfer-encoding").is_some() {
+            decode_chunks(&received[head_bytes..])?
+        } else {
+            let body_bytes = header("content-length")
+                .map_or(Ok(0), str::parse::<usize>)
+                .map_err(|_| RequestError::failed("invalid response: malformed content-length"))?;
+            received[head_bytes..].get(..body_bytes).map(<[u8]>::to_vec)
+        };
+        let Some(body) = body else {
             return Ok(None);
         };
         let context = header("quorate-context").unwrap_or_default();
         Ok(Some(Response {
             status: head.code.unwrap_or_default(),
             context: Bytes::copy_from_slice(context.as_bytes()),
-            body: body.to_vec(),
+            body,
             keep_alive: header("connection") != Some("close"),
         }))
     }
@@ -209,13 +297,32 @@ mod tests {
 
     #[test]
     fn a_response_is_complete_with_its_last_byte() {
-        let bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\nconnection: close\r\n\r\nabc";
-        for end in 0..bytes.len() {
-            assert!(Response::parse(&bytes[..end]).unwrap().is_none(), "{end}");
+        for rest in [
+            "Content-Length: 3\r\n\r\nabc",
+            "transfer-encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n",
+        ] {
+            let bytes = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n{rest}").into_bytes();
+            for end in 0..bytes.len() {
+                assert!(Response::parse(&bytes[..end]).unwrap().is_none(), "{end}");
+            }
+            let response = Response::parse(&bytes).unwrap().unwrap();
+            assert_eq!(response.body, b"abc");
+            assert!(!response.keep_alive);
         }
-        let response = Response::parse(bytes).unwrap().unwrap();
-        assert_eq!(response.body, b"abc");
-        assert!(!response.keep_alive);
+    }
+
+    #[test]
+    fn a_batch_fails_with_any_operation_except_for_a_missing_key() {
+        let count = |result: Json| {
+            let body = json!({"results": [{"status": 200, "siblings": []}, result]});
+            count_batch_successes(body.to_string().as_bytes()).map_err(|error| error.message)
+        };
+        assert_eq!(count(json!({"status": 204})), Ok(2));
+        let missing = json!({"type": "urn:quorate:problem:key-not-found"});
+        assert_eq!(count(json!({"status": 404, "error": missing})), Ok(1));
+        let overloaded = json!({"status": 503, "error": {"detail": "overloaded"}});
+        assert_eq!(count(overloaded), Err("HTTP 503: overloaded".to_owned()));
+        assert!(count_batch_successes(b"{").is_err());
     }
 
     #[test]
@@ -223,7 +330,8 @@ mod tests {
         for response in [
             "-ERR unknown command\r\n",
             "HTTP/1.1 200 OK\r\ncontent-length: -1\r\n\r\n",
-            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n",
+            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nx\r\n",
+            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\nabc",
         ] {
             assert!(Response::parse(response.as_bytes()).is_err(), "{response}");
         }

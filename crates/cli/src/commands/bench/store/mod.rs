@@ -29,6 +29,8 @@ pub(super) enum Store {
     Etcd(etcd::EtcdStore),
 }
 
+pub(super) type KeyValue = (String, Vec<u8>);
+
 /// The result of reading a key that exists.
 pub(super) struct Found {
     /// The size of the value. `None` if the key has siblings.
@@ -125,6 +127,28 @@ impl Store {
             Store::Redis(store) => store.put(key, value, mode).await,
             #[cfg(feature = "etcd")]
             Store::Etcd(store) => store.put(key, &value, mode).await,
+        }
+    }
+
+    /// Reads distinct keys, and returns how many of them exist.
+    pub(super) async fn get_batch(&self, keys: &[String]) -> Result<usize, RequestError> {
+        match self {
+            Store::Native(store) => store.get_batch(keys).await,
+            Store::Http(store) => store.get_batch(keys).await,
+            Store::Redis(store) => store.get_batch(keys).await,
+            #[cfg(feature = "etcd")]
+            Store::Etcd(_) => Err(RequestError::failed("--batch does not support etcd")),
+        }
+    }
+
+    /// Writes distinct keys without contexts, and not atomically.
+    pub(super) async fn put_batch(&self, entries: Vec<KeyValue>) -> Result<(), RequestError> {
+        match self {
+            Store::Native(store) => store.put_batch(entries).await,
+            Store::Http(store) => store.put_batch(entries).await,
+            Store::Redis(store) => store.put_batch(entries).await,
+            #[cfg(feature = "etcd")]
+            Store::Etcd(_) => Err(RequestError::failed("--batch does not support etcd")),
         }
     }
 

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use quorate_client::{Bucket, Context, Error};
 use quorate_protocol::Options;
 
-use super::{ErrorKind, Found, PutMode, RequestError};
+use super::{ErrorKind, Found, KeyValue, PutMode, RequestError};
 use crate::commands::bench::BenchArgs;
 use crate::failure::Failure;
 
@@ -50,6 +51,19 @@ impl NativeStore {
             PutMode::IfAbsent => put.if_absent(),
         };
         Ok(put.timeout(self.timeout).await?.into())
+    }
+
+    pub(super) async fn get_batch(&self, keys: &[String]) -> Result<usize, RequestError> {
+        let get = self.bucket.get_all(keys).options(self.read_options);
+        Ok(get.timeout(self.timeout).await?.len())
+    }
+
+    /// Sends concurrent puts, because the client's batches are atomic and limited to one group.
+    pub(super) async fn put_batch(&self, entries: Vec<KeyValue>) -> Result<(), RequestError> {
+        let puts = entries
+            .into_iter()
+            .map(|(key, value)| async move { self.put(&key, value, PutMode::Blind).await });
+        try_join_all(puts).await.map(drop)
     }
 
     pub(super) async fn increment(&self, key: &str) -> Result<(), RequestError> {

@@ -5,7 +5,7 @@ use resp_rs::ParseError;
 use resp_rs::resp2::{Frame, frame_to_bytes, parse_frame};
 
 use super::endpoints::{Connection, Endpoint, Endpoints};
-use super::{ErrorKind, Found, PutMode, RequestError};
+use super::{ErrorKind, Found, KeyValue, PutMode, RequestError};
 use crate::commands::bench::BenchArgs;
 use crate::failure::Failure;
 
@@ -45,35 +45,46 @@ impl RedisStore {
         value: Vec<u8>,
         mode: PutMode,
     ) -> Result<Bytes, RequestError> {
-        let mut set = command(&["SET", key]);
-        set.push(value.into());
+        let mut set = set_command(key, value);
         if matches!(mode, PutMode::IfAbsent) {
             set.push("NX".into());
         }
-        if self.write(set).await?.is_null() {
+        if self.write(vec![set]).await?.is_null() {
             return Err(RequestError::new(ErrorKind::Conflict, "key exists"));
         }
         Ok(Bytes::new())
     }
 
+    pub(super) async fn get_batch(&self, keys: &[String]) -> Result<usize, RequestError> {
+        let gets = keys.iter().map(|key| command(&["GET", key]));
+        let replies = self.send(gets.collect()).await?;
+        Ok(replies.iter().filter(|reply| !reply.is_null()).count())
+    }
+
+    pub(super) async fn put_batch(&self, entries: Vec<KeyValue>) -> Result<(), RequestError> {
+        let sets = entries
+            .into_iter()
+            .map(|(key, value)| set_command(&key, value));
+        self.write(sets.collect()).await.map(drop)
+    }
+
     pub(super) async fn increment(&self, key: &str) -> Result<(), RequestError> {
-        self.write(command(&["INCR", key])).await.map(drop)
+        self.write(vec![command(&["INCR", key])]).await.map(drop)
     }
 
     pub(super) async fn send_custom(&self, words: Vec<String>) -> Result<(), RequestError> {
         let command = words.into_iter().map(Bytes::from).collect();
-        self.write(command).await.map(drop)
+        self.write(vec![command]).await.map(drop)
     }
 
-    /// Sends a command, followed by `WAIT` if requested. Returns the command's reply.
-    async fn write(&self, write: Command) -> Result<Frame, RequestError> {
-        let mut commands = vec![write];
+    /// Sends commands, followed by one `WAIT` if requested. Returns the first reply.
+    async fn write(&self, mut commands: Vec<Command>) -> Result<Frame, RequestError> {
         if let Some(replicas) = self.wait {
             commands.push(command(&["WAIT", &replicas.to_string(), WAIT_TIMEOUT_MS]));
         }
         let mut replies = self.send(commands).await?;
         if let Some(replicas) = self.wait
-            && replies[1].as_integer() < Some(replicas.into())
+            && replies.last().and_then(Frame::as_integer) < Some(replicas.into())
         {
             return Err(RequestError::failed("too few replicas acknowledged"));
         }
@@ -115,6 +126,12 @@ fn command(words: &[&str]) -> Command {
         .iter()
         .map(|word| Bytes::copy_from_slice(word.as_bytes()))
         .collect()
+}
+
+fn set_command(key: &str, value: Vec<u8>) -> Command {
+    let mut set = command(&["SET", key]);
+    set.push(value.into());
+    set
 }
 
 /// Sends the commands as a pipeline, and returns one reply for each.
