@@ -177,7 +177,8 @@ pub(crate) struct BenchArgs {
     pub(super) bucket: String,
 
     /// Send only this request: a Redis command, or METHOD PATH and optionally a JSON body. Each
-    /// __key__ becomes a random key of the working set, and each __number__ a number below --keys
+    /// __key__ becomes another key of the working set, and each __number__ a random number below
+    /// --keys
     #[arg(
         last = true,
         value_name = "REQUEST",

@@ -113,11 +113,12 @@ impl<'a> Workload<'a> {
         key_name(self.choose_number())
     }
 
-    /// Picks distinct keys from the working set. Consecutive numbers have unrelated names.
-    fn choose_keys(&self, count: u64) -> Vec<String> {
+    /// Cycles through the working set from a random key on, so that the keys of one request are
+    /// distinct. Consecutive numbers have unrelated names.
+    fn choose_keys(&self) -> impl Iterator<Item = String> {
         let first = self.choose_number();
         let numbers = (first..self.args.keys).chain(0..first);
-        numbers.take(count as usize).map(key_name).collect()
+        numbers.cycle().map(key_name)
     }
 
     /// Sends a request, unless its timeout has expired while it was `queued` in an open loop.
@@ -176,7 +177,7 @@ impl<'a> Workload<'a> {
 
     /// Reads keys that must have values.
     async fn get_batch(&self, count: u64) -> Result<(), RequestError> {
-        let keys = self.choose_keys(count);
+        let keys: Vec<String> = self.choose_keys().take(count as usize).collect();
         if self.store.get_batch(&keys).await? < keys.len() {
             return Err(RequestError::failed("key not found"));
         }
@@ -184,8 +185,8 @@ impl<'a> Workload<'a> {
     }
 
     async fn put_batch(&self, kind: WriteKind, count: u64) -> Result<(), RequestError> {
-        let keys = match kind {
-            WriteKind::Blind => self.choose_keys(count),
+        let keys: Vec<String> = match kind {
+            WriteKind::Blind => self.choose_keys().take(count as usize).collect(),
             _ => (0..count).map(|_| new_key()).collect(),
         };
         let entries = keys.into_iter().map(|key| (key, self.random_value()));
@@ -243,9 +244,12 @@ impl<'a> Workload<'a> {
     /// Returns the request on the command line, with a new value for each placeholder.
     fn custom_request(&self) -> Vec<String> {
         let mut words = self.args.custom_request.clone();
+        let mut keys = self.choose_keys();
         for word in &mut words {
-            while word.contains("__key__") {
-                *word = word.replacen("__key__", &self.choose_key(), 1);
+            while word.contains("__key__")
+                && let Some(key) = keys.next()
+            {
+                *word = word.replacen("__key__", &key, 1);
             }
             while word.contains("__number__") {
                 *word = word.replacen("__number__", &self.choose_number().to_string(), 1);
