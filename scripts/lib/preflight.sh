@@ -23,6 +23,7 @@ find_obstacles() {
     unshare --map-root-user --mount true 2>/dev/null ||
         skip "needs user namespaces" small-disk package install clients kubernetes
     grep -qs ' lo$' /proc/net/if_inet6 || skip "needs IPv6" ipv6
+    [ "$(uname -m)" = x86_64 ] || skip "the budgets are for x86-64" budgets
     # Debian 12 has no packages of these programs.
     has micromamba || skip "needs micromamba" \
         lint/actionlint redis/valkey kubernetes dependencies advisories object-storage
@@ -42,7 +43,7 @@ find_obstacles() {
 # A new installation of Python may be too old as well, so this comes after it.
 check_python() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        skip "needs Python 3.11 or newer" redis http-api examples object-storage
+        skip "needs Python 3.11 or newer" redis http-api examples object-storage budgets
 }
 
 install_missing() {
@@ -59,6 +60,7 @@ install_missing() {
         has "${CHROMIUM:-chromium}" chromium-browser google-chrome || missing+=(chromium)
     fi
     if will_run valkey-suite; then has tclsh || missing+=(tcl); fi
+    if will_run budgets; then has valgrind || missing+=(valgrind); fi
     if will_run package; then has buildah || missing+=(buildah); fi
     need_packages "${missing[@]}"
 
