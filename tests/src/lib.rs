@@ -32,7 +32,7 @@ pub use cluster::Cluster;
 pub use first_level::set_first_feature_level;
 pub use open::{OPEN_SETTINGS, remove_first_token, without_open_settings};
 pub use ports::{add_node_ports, free_address, free_base_port};
-pub use process::{Process, wait_until};
+pub use process::{BOUND, Process, wait_until};
 pub use redis::RedisClient;
 
 use std::process::Command;

@@ -211,18 +211,21 @@ fn requests_reach_a_replica_without_forwarding() {
         .send(r#"{"group_by": "/"}"#);
     assert!(created.unwrap().status().is_success());
     for bucket in ["plain", "grouped"] {
-        // A busy test machine can make a colocated node unresponsive, so allow several attempts.
-        let is_direct = wait_until(BOUND, || {
-            let before = cluster.forwarded();
-            let all_succeed = (0..30).all(|number| {
-                let url = format!("{buckets}/{bucket}/keys/{number}/item");
-                let put = agent.put(&url).send("value").unwrap();
-                put.status().is_success()
-                    && agent.get(&url).call().unwrap().status().as_u16() <= 300
+        for numbers in [0..10, 10..20, 20..30] {
+            // A busy test machine can make a colocated node unresponsive, so allow several short
+            // attempts.
+            let is_direct = wait_until(BOUND, || {
+                let before = cluster.forwarded();
+                let all_succeed = numbers.clone().all(|number| {
+                    let url = format!("{buckets}/{bucket}/keys/{number}/item");
+                    let put = agent.put(&url).send("value").unwrap();
+                    put.status().is_success()
+                        && agent.get(&url).call().unwrap().status().as_u16() <= 300
+                });
+                all_succeed && cluster.forwarded() == before
             });
-            all_succeed && cluster.forwarded() == before
-        });
-        assert!(is_direct, "{bucket}");
+            assert!(is_direct, "{bucket}: {numbers:?}");
+        }
     }
 }
 

@@ -315,7 +315,9 @@ fn no_update_of_many_clients_is_lost() {
                         all.insert(writer * EACH + step);
                         all
                     };
-                    bucket.update_json("n", add).await.unwrap();
+                    // On a busy machine, an unoptimised build can exceed the default timeout.
+                    let update = bucket.update_json("n", add);
+                    update.timeout(quorate_tests::BOUND).await.unwrap();
                 }
             });
         }
