@@ -386,11 +386,11 @@ fn invariants_hold_with_mixed_features() {
         "upgrade + linearizable",
         "upgrade + Redis",
     ];
-    // Seed 21 has the rarest combination, a wipe with Redis clients.
+    // Seeds 6 and 9 have the rarest combinations, those with a wipe.
     // In seed 137, a nearly full source has lost a value that a new replica already has.
     // In the last two, a slow link prolongs a layout change, and an upgrade waits for such a
     // change.
-    let seeds = [8, 21, 54, 102, 137, 2197, 959_000_033, 959_100_038];
+    let seeds = [6, 8, 9, 54, 102, 137, 2197, 959_000_033, 959_100_038];
     hold(seeds.map(|seed| (seed, Profile::MIXED)), &sometimes);
 }
 
