@@ -96,7 +96,7 @@ impl fmt::Debug for PrefetchRange {
 /// The priority of a prefetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Priority {
-    /// A client request is waiting for the rows. The engine skips those that
+    /// A client request is waiting for the rows. The engine skips any that
     /// [`Storage::get_cached`](crate::Storage::get_cached) would find in its row cache.
     Request,
     /// Background work, which may use only some of the prefetch threads.
